@@ -13,6 +13,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use http::StatusCode;
 use http::header::{ACCEPT, CONTENT_LENGTH};
+use oci_client::errors::OciDistributionError;
 use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 
@@ -74,7 +75,7 @@ impl Server {
             drop(turn);
             server.announce(push).await
         });
-        task.await.context("the push ended unexpectedly")??;
+        task.await.context("the push ended unexpectedly")?.map_err(push_failure)?;
         Ok(digest)
     }
 
@@ -214,5 +215,33 @@ impl Server {
         };
         tokio::spawn(copy).await.context("the copy ended unexpectedly")??;
         Ok(StatusCode::NO_CONTENT.into_response())
+    }
+}
+
+/// Blames the manifest if the registry rejects it, or if the other masters could not read it.
+fn push_failure(error: anyhow::Error) -> Failure {
+    if let Some(OciDistributionError::ServerError { code: 400, message, .. }) = error.downcast_ref() {
+        return Failure::InvalidManifest(format!("the registry answers {}", message.trim()));
+    }
+    if error.is::<serde_json::Error>() {
+        return Failure::InvalidManifest("a field is missing, or has the wrong type".to_owned());
+    }
+    Failure::Internal(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_manifest_is_the_fault_of_the_client() {
+        let failure = |code| {
+            let url = "http://127.0.0.1:1/v2/".to_owned();
+            let error = OciDistributionError::ServerError { code, url, message: "invalid".to_owned() };
+            push_failure(anyhow::Error::new(error).context("the registry refused the image"))
+        };
+
+        assert_eq!(failure(400).to_string(), "the manifest is refused: the registry answers invalid");
+        assert!(matches!(failure(500), Failure::Internal(_)));
     }
 }

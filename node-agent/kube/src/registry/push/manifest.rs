@@ -4,6 +4,8 @@
 //! must find the same references in a manifest. Go matches keys regardless of case, which is why unknown keys are
 //! refused. That includes `urls`, which would make nodes download from anywhere.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use castrum_model::names::Digest;
 use oci_client::manifest::{
@@ -39,9 +41,9 @@ struct Document {
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
     manifests: Option<Vec<Descriptor>>,
-    artifact_type: Option<IgnoredAny>,
+    artifact_type: Option<String>,
     subject: Option<IgnoredAny>,
-    annotations: Option<IgnoredAny>,
+    annotations: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]
@@ -50,11 +52,11 @@ struct Document {
 struct Descriptor {
     digest: String,
     size: u64,
-    media_type: IgnoredAny,
-    artifact_type: Option<IgnoredAny>,
+    media_type: String,
+    artifact_type: Option<String>,
     platform: Option<IgnoredAny>,
-    data: Option<IgnoredAny>,
-    annotations: Option<IgnoredAny>,
+    data: Option<String>,
+    annotations: Option<BTreeMap<String, String>>,
 }
 
 impl Manifest {
@@ -115,6 +117,7 @@ mod tests {
             r#""layers": [], "Layers": []"#,
             r#""layers": [], "layers": []"#,
             r#""layers": [], "manifests": []"#,
+            r#""layers": [], "annotations": {"a": 1}"#,
             r#""layers": [], "mediaType": "application/vnd.oci.image.index.v1+json""#,
             &format!(r#""layers": [{{{blob}, "urls": ["https://example.org"]}}]"#),
         ] {
