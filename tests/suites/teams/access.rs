@@ -149,7 +149,7 @@ fn pushed_image_runs(world: &TestCluster) {
     );
     let digest = ci.run_ok("skopeo inspect --format '{{.Digest}}' oci-archive:oci.tar");
     assert_eq!(
-        ci.push("oci.tar", "builds/web:1"),
+        ci.push("oci.tar", "registry.castrum.internal/builds/web:1"),
         format!("registry.castrum.internal/builds/web:1@{digest}")
     );
     assert_eq!(ci.run_ok("crane digest $REGISTRY/builds/web:1"), digest);
@@ -165,7 +165,7 @@ fn pushed_image_runs(world: &TestCluster) {
     let own = ci.user.castrum(&["image", "list"]).stdout;
     assert!(own.contains("superseded") && !own.contains("base:1"), "{own}");
     assert_eq!(ci.user.castrum(&["image", "delete", "base:1", "--yes"]).code, NOT_PERMITTED);
-    world.run_ok(&["image", "delete", "base:1", "--yes", "--kubeconfig", &admin]);
+    world.run_ok(&["image", "delete", "registry.castrum.internal/base:1", "--yes", "--kubeconfig", &admin]);
 
     assert_deletes_unless_used(&ci, &reference);
 }

@@ -115,10 +115,21 @@ fn approve_push(frontend: &dyn Frontend, name: &str, tag: &str) -> Result<(), Er
 }
 
 fn parse_image(image: &str) -> Result<(&str, &str), Error> {
-    split_image(image).ok_or_else(|| {
-        Error::usage(format!("`{image}` is not a valid image name"))
-            .hint("use a lowercase name without a registry, and an optional tag, such as `team/shop:1.4`")
+    if let Some((tagged, _)) = image.split_once('@') {
+        return Err(Error::usage(format!("`{image}` has a digest, but images are pushed and deleted by tag"))
+            .hint(format!("leave the digest out: `{tagged}`")));
+    }
+
+    split_image(without_registry(image).unwrap_or(image)).ok_or_else(|| {
+        Error::usage(format!("`{image}` is not a valid image name")).hint(
+            "use a lowercase name without another registry, and an optional tag, such as `team/shop:1.4`",
+        )
     })
+}
+
+/// `None` unless `image` begins with the name of the cluster's registry.
+fn without_registry(image: &str) -> Option<&str> {
+    image.strip_prefix(REGISTRY_NAME)?.strip_prefix('/')
 }
 
 /// The images of all reachable masters, sorted.
@@ -225,7 +236,7 @@ async fn approve_deletion(
 /// Whether a container's `image` resolves to the push `stored`. A digest takes precedence over a tag.
 fn resolves_to(reference: &str, stored: &StoredImage) -> bool {
     let (image, digest) = reference.split_once('@').unwrap_or((reference, ""));
-    let Some((name, tag)) = image.strip_prefix("registry.castrum.internal/").and_then(split_image) else {
+    let Some((name, tag)) = without_registry(image).and_then(split_image) else {
         return false;
     };
     name == stored.name
