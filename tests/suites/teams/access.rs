@@ -271,6 +271,7 @@ fn registry_confines_tenants(world: &TestCluster) {
     assert!(owned.iter().all(|image| image.starts_with("builds/")), "{owned:?}");
     assert_eq!(mallory.images(), ["rival/own:1"]);
     assert_eq!(viewer.images().len(), 0);
+    assert!(viewer.user.castrum(&["image", "list"]).stdout.contains("`view` does not"));
 
     for (builder, image) in forbidden.into_iter().chain([(&pusher, "builds/private:1")]) {
         let ran = builder.user.castrum(&["image", "delete", image, "--force", "--yes"]);

@@ -45,14 +45,14 @@ pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn list(kubeconfig: &KubeconfigFlags, global: &Global) -> Result<u8, Error> {
-    let images = match kubeconfig.choice(global) {
-        Some(choice) => {
-            let access = Box::pin(ops::UserAccess::open(&choice)).await?;
-            Box::pin(ops::list_images_as_user(&access)).await?
-        }
-        None => Box::pin(ops::list_images(&load_quietly(global)?, &Terminal::new(global))).await?,
-    };
-    show(&images, global);
+    if let Some(choice) = kubeconfig.choice(global) {
+        let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+        let images = Box::pin(ops::list_images_as_user(&access)).await?;
+        show(&images, "No images that you may list. The role `edit` allows that, but `view` does not.", global);
+    } else {
+        let images = Box::pin(ops::list_images(&load_quietly(global)?, &Terminal::new(global))).await?;
+        show(&images, "No images.", global);
+    }
     Ok(exit::SUCCESS)
 }
 
@@ -67,11 +67,11 @@ pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
         None => Box::pin(ops::delete_image(&load_quietly(global)?, &terminal, options)).await?,
     };
     note_summary("Deleted:\n", global);
-    show(&deleted, global);
+    show(&deleted, "No images.", global);
     Ok(exit::SUCCESS)
 }
 
-fn show(images: &[StoredImage], global: &Global) {
+fn show(images: &[StoredImage], placeholder: &str, global: &Global) {
     let document = Document::Images(List { items: images.iter().collect() });
-    print_document(&document, global, |opts| images_table(images, opts));
+    print_document(&document, global, |opts| images_table(images, placeholder, opts));
 }

@@ -11,7 +11,7 @@ use super::json::{self, Document};
 use super::style::{bytes, comma_list, duration};
 use super::table::{Table, cell};
 
-pub fn images_table(images: &[StoredImage], opts: &Opts) -> String {
+pub fn images_table(images: &[StoredImage], placeholder: &str, opts: &Opts) -> String {
     let mut table = Table::new(&["IMAGE", "STATE", "DIGEST", "SIZE", "AGE"]);
     for image in images {
         let short_digest: String = image.digest.trim_start_matches("sha256:").chars().take(12).collect();
@@ -23,7 +23,7 @@ pub fn images_table(images: &[StoredImage], opts: &Opts) -> String {
             cell(duration(opts.now.since(Timestamp(image.pushed)))),
         ]);
     }
-    table.render_or("No images.", opts)
+    table.render_or(placeholder, opts)
 }
 
 /// A built image, with the lines that make a blueprint use it.
