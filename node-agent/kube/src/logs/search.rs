@@ -75,19 +75,26 @@ impl Search {
             }
 
             let text = unless_pruned(fs::read(&file.path))?.unwrap_or_default();
-            for (source, record) in self.records(file, &text).into_iter().take_while(|_| !is_late()) {
+            for (source, record) in self.records(file, &text).into_iter().rev().take_while(|_| !is_late()) {
                 if record.time >= newest.start && self.matches(&source, &record.message) {
                     newest.insert(&file.node, source, record);
                 }
             }
             if is_late() {
-                newest.warn(
-                    "the search ran out of time, so lines may be missing; select a pod or a shorter period",
-                );
+                newest.warn(&format!("the search ran out of time, so lines may be missing; {}", self.advice()));
                 break;
             }
         }
         Ok(newest.into_list())
+    }
+
+    /// How to make the search faster.
+    fn advice(&self) -> &'static str {
+        if self.query.pod.is_some() || self.query.component.is_some() {
+            "select a shorter period or fewer lines"
+        } else {
+            "select a pod or a shorter period"
+        }
     }
 
     /// `parts` is the path from the root to `directory`.
@@ -305,5 +312,16 @@ mod tests {
 
         let hurried = search(json!({}), Limits { time: Duration::ZERO, ..Limits::NONE }).unwrap();
         assert_eq!((hurried.items.len(), hurried.warnings.len()), (0, 1));
+    }
+
+    #[test]
+    fn slow_search_advises_a_pod_only_if_none_is_selected() {
+        let advises_pod = |query: Value| {
+            let hurried = search(query, Limits { time: Duration::ZERO, ..Limits::NONE }).unwrap();
+            hurried.warnings.first().unwrap().contains("select a pod")
+        };
+
+        assert!(advises_pod(json!({ "namespace": "shop" })));
+        assert!(!advises_pod(json!({ "namespace": "shop", "pod": "web" })));
     }
 }

@@ -113,9 +113,9 @@ impl Store {
         self.bytes_since_pruning += text.len() as u64;
         file.write_all(&text)?;
 
-        // A search relies on no line being later than its file, even if the node's clock is ahead.
+        // A file has the time of its newest line, so that a search can skip it even if the lines arrived late.
         let times = records.iter().map(|record| record.time);
-        current.modified = times.fold(current.modified.max(Timestamp::now()), Timestamp::max);
+        current.modified = times.fold(current.modified, Timestamp::max);
         file.set_modified(current.modified.into())?;
 
         current.bytes += text.len() as u64;
@@ -127,9 +127,8 @@ impl Store {
         fs::create_dir_all(directory)?;
         self.bytes_since_pruning += NEW_FILE_BYTES;
 
-        let now = Timestamp::now();
-        let path = directory.join(format!("{}.jsonl", now.as_nanosecond()));
-        Ok(CurrentFile { path, created: Instant::now(), bytes: 0, modified: now })
+        let path = directory.join(format!("{}.jsonl", Timestamp::now().as_nanosecond()));
+        Ok(CurrentFile { path, created: Instant::now(), bytes: 0, modified: Timestamp::UNIX_EPOCH })
     }
 
     /// Enforces the retention and the size limit.
@@ -280,6 +279,22 @@ pub mod tests {
         let mut decoder = Decoder::default();
         decoder.push(format!("{now} {source} {message}").as_bytes(), now);
         store.append(&node.parse().unwrap(), decoder.finish());
+    }
+
+    #[test]
+    fn file_has_the_time_of_its_newest_line_even_if_that_arrives_late() {
+        let root = tempfile::tempdir().unwrap();
+        let mut store = store(root.path());
+        let now = Timestamp::now();
+        let written = Timestamp::from_second(now.as_second() - 60).unwrap();
+        for time in [written, written - Duration::from_secs(1)] {
+            let mut decoder = Decoder::default();
+            decoder.push(format!("{time} kubelet late").as_bytes(), now);
+            store.append(&"agents-1".parse().unwrap(), decoder.finish());
+        }
+
+        let file = fs::read_dir(root.path().join("agents-1/kubelet")).unwrap().next().unwrap().unwrap();
+        assert_eq!(file.metadata().unwrap().modified().unwrap(), SystemTime::from(written));
     }
 
     #[test]
