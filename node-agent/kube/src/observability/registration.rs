@@ -67,6 +67,8 @@ pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Res
     let written = match action {
         Action::Register => {
             let owner = Api::<ClusterRole>::all(client.clone()).get(OWNER).await?;
+            // Without a version to compare, only a conflict protects an object that was created since the read.
+            let params = PatchParams { force: live.spec.is_some(), ..PatchParams::apply(OWNER) };
             let metadata = ObjectMeta {
                 name: Some(name.clone()),
                 owner_references: Some(owner.owner_ref(&()).into_iter().collect()),
@@ -74,7 +76,7 @@ pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Res
                 ..ObjectMeta::default()
             };
             let object = APIService { metadata, spec: desired, status: None };
-            ignore_race(api.patch(&name, &PatchParams::apply(OWNER).force(), &Patch::Apply(object)).await)
+            ignore_race(api.patch(&name, &params, &Patch::Apply(object)).await)
         }
         Action::Unregister => ignore_race(api.delete(&name, &only(&live)).await),
     };
