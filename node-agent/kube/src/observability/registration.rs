@@ -45,6 +45,12 @@ fn plan(live: Option<&APIServiceSpec>, desired: Option<&APIServiceSpec>) -> Opti
     }
 }
 
+/// All masters share the role. So once it lacks a group, a master that still has the old setting stops registering that.
+fn may_register(role: &ClusterRole, name: &str) -> bool {
+    let creating = role.rules.iter().flatten().filter(|rule| rule.verbs.iter().any(|verb| verb == "create"));
+    creating.flat_map(|rule| rule.resource_names.iter().flatten()).any(|allowed| allowed == name)
+}
+
 /// `ca` is the PEM text of the server certificate's CA, or `None` if this server does not serve the group.
 pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Result<()> {
     let name = format!("{}.{}", group.version, group.name);
@@ -63,10 +69,14 @@ pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Res
     let live = live.unwrap_or_default();
     let Some(action) = plan(live.spec.as_ref(), desired.as_ref()) else { return Ok(()) };
 
+    let owner = Api::<ClusterRole>::all(client.clone()).get(OWNER).await?;
+    if action == Action::Register && !may_register(&owner, &name) {
+        return Ok(());
+    }
+
     tracing::info!("{action:?} {name}");
     let written = match action {
         Action::Register => {
-            let owner = Api::<ClusterRole>::all(client.clone()).get(OWNER).await?;
             // Without a version to compare, only a conflict protects an object that was created since the read.
             let params = PatchParams { force: live.spec.is_some(), ..PatchParams::apply(OWNER) };
             let metadata = ObjectMeta {
@@ -81,4 +91,22 @@ pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Res
         Action::Unregister => ignore_race(api.delete(&name, &only(&live)).await),
     };
     written.with_context(|| format!("failed to write the APIService {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn group_that_the_role_may_only_delete_is_not_registered() {
+        let rules = json!([
+            { "resourceNames": ["logs", "metrics"], "verbs": ["get", "delete"] },
+            { "resourceNames": ["logs"], "verbs": ["create", "patch"] },
+        ]);
+        let role = ClusterRole { rules: serde_json::from_value(rules).unwrap(), ..ClusterRole::default() };
+
+        assert_eq!(["logs", "metrics"].map(|name| may_register(&role, name)), [true, false]);
+    }
 }
