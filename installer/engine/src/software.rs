@@ -171,7 +171,12 @@ impl Software {
                 adopt: release.adopt,
                 data_format: chart.data_format(&release.values)?,
             };
-            Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
+
+            let observability = context.blueprint.stack.settings.get("observability-api");
+            let frees_metrics_api =
+                observability.and_then(|settings| settings.get("resourceMetrics")?.as_bool()) == Some(false);
+            let chart = Arc::clone(chart);
+            Ok((name.clone(), Deployment { release, chart, desired, values, secrets, frees_metrics_api }))
         };
 
         let mut deployments = self.charts.iter().map(deployment).collect::<Result<_, Error>>()?;

@@ -46,6 +46,8 @@ pub struct Deployment {
     pub values: Map<String, Value>,
     /// The secrets in `values`.
     pub secrets: Vec<String>,
+    /// Whether the blueprint turns the built-in `metrics.k8s.io` off. The masters do that before any release changes.
+    pub frees_metrics_api: bool,
 }
 
 /// The effects of a change to a release.

@@ -166,7 +166,7 @@ impl Comparison<'_> {
         let values = self.revision.map_or(&Value::Null, Revision::values);
         let secrets = KnownSecrets::new(deployment, values, self.installed().iter().chain(self.next));
 
-        let applied = without_hooks(self.next).map(|declared| self.object_change(declared, &secrets));
+        let applied = without_hooks(self.next).map(|declared| self.object_change(declared, deployment, &secrets));
         let mut changes: Vec<_> = stream::iter(applied).buffered(CONCURRENT_OBJECTS).collect().await;
         changes.retain(|change| change.action != ObjectAction::Update || !change.fields.is_empty());
         changes
@@ -180,7 +180,20 @@ impl Comparison<'_> {
         Ok(deletions_between(owned, self.next, &self.change.namespace))
     }
 
-    async fn object_change(&self, declared: &Value, secrets: &KnownSecrets) -> ObjectChange {
+    /// Whether the masters delete their own object of this name before the release changes.
+    pub async fn is_freed(&self, declared: &Value, deployment: &Deployment) -> bool {
+        if !deployment.frees_metrics_api || declared["kind"] != "APIService" {
+            return false;
+        }
+        let found = Box::pin(LiveObject::find(self.discovery, &self.change.namespace, declared)).await;
+        matches!(found, Ok(Some(object)) if is_built_in_metrics_api(&object.live))
+    }
+
+    async fn object_change(&self, declared: &Value, deployment: &Deployment, secrets: &KnownSecrets) -> ObjectChange {
+        if self.is_freed(declared, deployment).await {
+            return whole_object(declared, ObjectAction::Create);
+        }
+
         let namespace = &self.change.namespace;
         let prediction = match LiveObject::find(self.discovery, namespace, declared).await {
             Ok(None) => return whole_object(declared, ObjectAction::Create),
@@ -205,11 +218,12 @@ impl Comparison<'_> {
     }
 
     /// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.
-    pub async fn ownership_conflict(&self) -> Option<String> {
+    pub async fn ownership_conflict(&self, deployment: &Deployment) -> Option<String> {
         let ReleaseChange { name, namespace, .. } = self.change;
         let mut taken = Vec::new();
         for declared in without_hooks(self.next) {
             if find(self.installed(), declared, namespace).is_none()
+                && !self.is_freed(declared, deployment).await
                 && let Ok(Some(object)) = LiveObject::find(self.discovery, namespace, declared).await
                 && annotation(&object.live, RELEASE_NAME_ANNOTATION) != name.as_str()
             {
@@ -220,6 +234,13 @@ impl Comparison<'_> {
         let warning = "Helm fails if these objects still exist by then, because they are not the release's";
         (!taken.is_empty()).then(|| format!("{warning}: {}", taken.join(", ")))
     }
+}
+
+fn is_built_in_metrics_api(registration: &Value) -> bool {
+    let service = &registration["spec"]["service"];
+    name_of(registration) == "v1beta1.metrics.k8s.io"
+        && service["namespace"] == "castrum-system"
+        && service["name"] == "observability-api"
 }
 
 /// The changes from one manifest to the next. Unlike a [`Comparison`], this knows nothing of the API's defaults.
@@ -283,4 +304,20 @@ pub(super) fn find<'a>(objects: &'a [Value], object: &Value, namespace: &str) ->
     let key = |object: &Value| (display_name(object), namespace_of(object, namespace).to_owned());
     let wanted = key(object);
     objects.iter().find(|other| key(other) == wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_api_of_another_server_is_not_the_built_in_one() {
+        let is_built_in = |namespace: &str, name: &str| {
+            let spec = json!({ "service": { "namespace": namespace, "name": name } });
+            is_built_in_metrics_api(&json!({ "metadata": { "name": "v1beta1.metrics.k8s.io" }, "spec": spec }))
+        };
+
+        assert!(is_built_in("castrum-system", "observability-api"));
+        assert!(!is_built_in("kube-system", "metrics-server"));
+    }
 }

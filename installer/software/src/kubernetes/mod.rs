@@ -610,7 +610,7 @@ impl Installer for Kubernetes {
         let comparison = Comparison { client, discovery, change, revision: revision.as_ref(), next };
         let objects = [comparison.writes(deployment).await, comparison.deletions().await?].concat();
         // Helm does not install the CRDs.
-        warnings.extend(Comparison { next: &rendered, ..comparison }.ownership_conflict().await);
+        warnings.extend(Comparison { next: &rendered, ..comparison }.ownership_conflict(deployment).await);
         warnings.extend(comparison.rejections(deployment, &objects).await);
         let (growths, shrinks): (Vec<_>, Vec<_>) = comparison.resizes().into_iter().partition(Resize::grows);
         for growth in growths {

@@ -32,7 +32,10 @@ impl Comparison<'_> {
         let warnings = stream::iter(self.next).map(|declared| async move {
             let name = display_name(declared);
             let change = changed.iter().find(|other| other.object == name)?;
-            if change.action == ObjectAction::Delete || self.is_prepared(declared, changed) {
+            if change.action == ObjectAction::Delete
+                || self.is_prepared(declared, changed)
+                || self.is_freed(declared, deployment).await
+            {
                 return None;
             }
 
