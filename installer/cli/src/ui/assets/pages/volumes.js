@@ -58,7 +58,7 @@ function claimsCard({ persistentvolumeclaims, volumes: reports, events }, stored
   const missing = reports.find((report) => report.missingUse)?.missingUse;
   return [
     missing && h("p.notice.dim", prose(`The use of volumes is unknown: ${missing}.`)),
-    card("Claims", table(claims, uid, columns, "There is no PersistentVolumeClaim.")),
+    card("Claims", table(claims, uid, columns, "There is no PersistentVolumeClaim."), "Counts only the backups in the blueprint's bucket"),
   ];
 }
 
