@@ -48,7 +48,11 @@ pub async fn list(kubeconfig: &KubeconfigFlags, global: &Global) -> Result<u8, E
     if let Some(choice) = kubeconfig.choice(global) {
         let access = Box::pin(ops::UserAccess::open(&choice)).await?;
         let images = Box::pin(ops::list_images_as_user(&access)).await?;
-        show(&images, "No images that you may list. The role `edit` allows that, but `view` does not.", global);
+        show(
+            &images,
+            "No images that you may list. The role `edit` allows that, but `view` does not.",
+            global,
+        );
     } else {
         let images = Box::pin(ops::list_images(&load_quietly(global)?, &Terminal::new(global))).await?;
         show(&images, "No images.", global);

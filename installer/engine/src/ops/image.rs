@@ -116,8 +116,10 @@ fn approve_push(frontend: &dyn Frontend, name: &str, tag: &str) -> Result<(), Er
 
 fn parse_image(image: &str) -> Result<(&str, &str), Error> {
     if let Some((tagged, _)) = image.split_once('@') {
-        return Err(Error::usage(format!("`{image}` has a digest, but images are pushed and deleted by tag"))
-            .hint(format!("leave the digest out: `{tagged}`")));
+        return Err(Error::usage(format!(
+            "`{image}` has a digest, but images are pushed and deleted by tag"
+        ))
+        .hint(format!("leave the digest out: `{tagged}`")));
     }
 
     split_image(without_registry(image).unwrap_or(image)).ok_or_else(|| {

@@ -166,7 +166,8 @@ impl Comparison<'_> {
         let values = self.revision.map_or(&Value::Null, Revision::values);
         let secrets = KnownSecrets::new(deployment, values, self.installed().iter().chain(self.next));
 
-        let applied = without_hooks(self.next).map(|declared| self.object_change(declared, deployment, &secrets));
+        let applied =
+            without_hooks(self.next).map(|declared| self.object_change(declared, deployment, &secrets));
         let mut changes: Vec<_> = stream::iter(applied).buffered(CONCURRENT_OBJECTS).collect().await;
         changes.retain(|change| change.action != ObjectAction::Update || !change.fields.is_empty());
         changes
@@ -189,7 +190,12 @@ impl Comparison<'_> {
         matches!(found, Ok(Some(object)) if is_built_in_metrics_api(&object.live))
     }
 
-    async fn object_change(&self, declared: &Value, deployment: &Deployment, secrets: &KnownSecrets) -> ObjectChange {
+    async fn object_change(
+        &self,
+        declared: &Value,
+        deployment: &Deployment,
+        secrets: &KnownSecrets,
+    ) -> ObjectChange {
         if self.is_freed(declared, deployment).await {
             return whole_object(declared, ObjectAction::Create);
         }
@@ -314,7 +320,9 @@ mod tests {
     fn metrics_api_of_another_server_is_not_the_built_in_one() {
         let is_built_in = |namespace: &str, name: &str| {
             let spec = json!({ "service": { "namespace": namespace, "name": name } });
-            is_built_in_metrics_api(&json!({ "metadata": { "name": "v1beta1.metrics.k8s.io" }, "spec": spec }))
+            is_built_in_metrics_api(
+                &json!({ "metadata": { "name": "v1beta1.metrics.k8s.io" }, "spec": spec }),
+            )
         };
 
         assert!(is_built_in("castrum-system", "observability-api"));

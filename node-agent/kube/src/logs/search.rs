@@ -81,7 +81,8 @@ impl Search {
                 }
             }
             if is_late() {
-                newest.warn(&format!("the search ran out of time, so lines may be missing; {}", self.advice()));
+                newest
+                    .warn(&format!("the search ran out of time, so lines may be missing; {}", self.advice()));
                 break;
             }
         }
