@@ -29,10 +29,10 @@ function storedTimes(claim, stored) {
   return { lastBackup: latest(own.map(({ taken_at }) => taken_at)), lastTestRestore: latest(restored.map(({ verification }) => verification.at)) };
 }
 
-function claimsCard({ persistentvolumeclaims, volumes: reports, events }, stored = []) {
+function claimsCard({ persistentvolumeclaims, volumes: reports, events }, stored) {
   const eventsOf = eventIndex(events);
   const reportsByName = new Map(reports.map((report) => [fullName(report), report]));
-  const claims = persistentvolumeclaims.map((claim) => ({ ...claim, report: { ...storedTimes(claim, stored), ...reportsByName.get(fullName(claim)) } }));
+  const claims = persistentvolumeclaims.map((claim) => ({ ...claim, report: { ...storedTimes(claim, stored ?? []), ...reportsByName.get(fullName(claim)) } }));
 
   const size = ({ spec, status }) => quantity(status.capacity?.storage ?? spec.resources.requests.storage);
   const use = (claim) => {
@@ -58,7 +58,7 @@ function claimsCard({ persistentvolumeclaims, volumes: reports, events }, stored
   const missing = reports.find((report) => report.missingUse)?.missingUse;
   return [
     missing && h("p.notice.dim", prose(`The use of volumes is unknown: ${missing}.`)),
-    card("Claims", table(claims, uid, columns, "There is no PersistentVolumeClaim."), "Counts only the backups in the blueprint's bucket"),
+    card("Claims", table(claims, uid, columns, "There is no PersistentVolumeClaim."), !stored && "Counts only the backups in the blueprint's bucket"),
   ];
 }
 
