@@ -10,6 +10,7 @@ use castrum_planner::health::KubernetesNode;
 use castrum_planner::software::{ObservedRelease, ScaledDown, WorkloadFault};
 use castrum_state::text::clean;
 use futures_util::future::{try_join, try_join_all};
+use itertools::Itertools as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler as Autoscaler;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
@@ -203,7 +204,8 @@ pub(super) async fn events(
     let describe = |Event { reason, message, .. }| {
         clean(&format!("{}: {}", reason.unwrap_or_default(), message.unwrap_or_default()))
     };
-    Ok(events.into_iter().rev().take(count).map(describe).collect())
+    // A controller on each master may have sent the same one.
+    Ok(events.into_iter().rev().map(describe).unique().take(count).collect())
 }
 
 /// Deletes the Nodes that are not among Castrum's `nodes`, and returns their names.
