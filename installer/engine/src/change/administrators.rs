@@ -75,6 +75,11 @@ impl AdministratorChange {
                  issue all kubeconfigs again",
                 self.removed().names()
             ));
+            report.notes.push(
+                "the rotation restarts the platform on each node three times, including the ingress and DNS, so apps \
+                 can fail requests for a few seconds each time"
+                    .to_owned(),
+            );
             if !kept_passwords.is_empty() {
                 report.notes.push(format!(
                     "not rotated: the generated passwords {}; after this run, give each another name with `generated:NAME`",
