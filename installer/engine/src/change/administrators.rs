@@ -20,7 +20,7 @@ use crate::software::Software;
 
 /// The things that a removed administrator keeps after a rotation, each with the next step.
 const NOT_ROTATED: [&str; 7] = [
-    "the backups taken so far, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
+    "the backups taken so far or during this run, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
     "the credentials of providers, buckets and registries, and logins on `ssh` hosts; revoke them where they were issued",
     "the secrets that the blueprint reads with `env:` or `file:`, and the keys of SOPS files; replace them",
     "the nodes' own keys and SSH host keys, which they could copy as root, and join tokens for up to four hours; if in doubt, run `castrum node replace`",
