@@ -29,13 +29,17 @@ download() {
     for package in golang-*.deb; do dpkg-deb --extract "$package" go; done
 }
 
-# No change touches an assertion.
+# No change lets a cluster pass that the current suite would fail.
 adapt() {
     # Service accounts have had no token Secret since Kubernetes 1.24.
     sed -i 's/return len(t.Secrets) > 0, nil/return t != nil, nil/' framework/util.go
 
     # The tests use host paths and privileged pods. Current versions of the suite set this label themselves.
     sed -i '/labels\["e2e-run"\]/a labels["pod-security.kubernetes.io/enforce"] = "privileged"' framework/util.go
+
+    # A DaemonSet now replaces a deleted pod as soon as it has stopped. Current versions of the suite do not count that pod either.
+    sed -i '/^func checkDaemonPodsImageAndAvailability/,/^}/ s/if !metav1.IsControlledBy/if pod.DeletionTimestamp != nil || !metav1.IsControlledBy/' \
+        apps/daemon_set.go
 
     # Upstream's build embeds the test data. This one reads it from the source tree.
     cat >generated/assets.go <<GO
