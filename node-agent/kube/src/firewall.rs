@@ -82,7 +82,8 @@ impl Tables {
 
 fn nft() -> Command {
     let mut command = Command::new("nft");
-    command.kill_on_drop(true);
+    // An interactive `nft` saves `.nft.history` in the home directory, or in `/` if it has none.
+    command.env("HOME", "/nonexistent").kill_on_drop(true);
     command
 }
 
