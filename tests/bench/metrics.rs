@@ -54,7 +54,7 @@ fn measure(castrum: &Path, dir: &Path) -> Outcome<f64> {
     for _ in 0..REQUESTS {
         std::thread::sleep(Duration::from_secs(15));
         let list = ["kubectl", "--", "get", "--raw=/apis/metrics.k8s.io/v1beta1/pods"];
-        listed = output_of(castrum, dir, &list)?.matches(r#""name":"pod-"#).count();
+        listed = output_of(castrum, dir, &list)?.matches(r#""namespace":"team-"#).count();
     }
     if listed != PODS as usize {
         return Err(format!("the API has metrics of only {listed} pods").into());
