@@ -14,7 +14,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 pub use self::collector::Collector;
 use self::collector::{Identity, Measured};
@@ -62,10 +62,19 @@ struct ListOptions {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct List<'a> {
+struct List<I: Iterator<Item: Serialize> + Clone> {
     api_version: &'static str,
     kind: String,
-    items: Vec<Metrics<'a>>,
+    /// An iterator, so that only one item at a time is in memory.
+    #[serde(serialize_with = "serialize_items")]
+    items: I,
+}
+
+fn serialize_items<S: Serializer>(
+    items: &(impl Iterator<Item: Serialize> + Clone),
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(items.clone())
 }
 
 /// A `NodeMetrics` object has `usage`, and a `PodMetrics` object has `containers`.
@@ -138,7 +147,7 @@ async fn nodes(
         usage: Some(usage.into()),
         ..Metrics::new("NodeMetrics", &object.identity, usage)
     });
-    respond("NodeMetrics", &target, items.collect())
+    respond("NodeMetrics", &target, items)
 }
 
 async fn pods(
@@ -157,7 +166,7 @@ async fn pods(
             ..Metrics::new("PodMetrics", &object.identity, oldest)
         })
     });
-    respond("PodMetrics", &target, items.collect())
+    respond("PodMetrics", &target, items)
 }
 
 fn filter(target: &Target, options: &ListOptions) -> Result<Filter, Failure> {
@@ -171,14 +180,18 @@ fn filter(target: &Target, options: &ListOptions) -> Result<Filter, Failure> {
 }
 
 /// One object if the path has a name, and otherwise a list.
-fn respond(kind: &str, target: &Target, mut items: Vec<Metrics<'_>>) -> Result<Response, Failure> {
+fn respond<'a>(
+    kind: &str,
+    target: &Target,
+    mut items: impl Iterator<Item = Metrics<'a>> + Clone,
+) -> Result<Response, Failure> {
     let Some(name) = &target.name else {
         return Ok(
             Json(List { api_version: API_VERSION, kind: format!("{kind}List"), items }).into_response()
         );
     };
 
-    let item = items.pop().ok_or_else(|| {
+    let item = items.next().ok_or_else(|| {
         Failure::not_found(format!("`{name}` has no metrics: it does not run, or has only just started"))
     })?;
     Ok(Json(item).into_response())
