@@ -40,6 +40,7 @@ adapt() {
     # A DaemonSet now replaces a deleted pod as soon as it has stopped. Current versions of the suite do not count that pod either.
     sed -i '/^func checkDaemonPodsImageAndAvailability/,/^}/ s/if !metav1.IsControlledBy/if pod.DeletionTimestamp != nil || !metav1.IsControlledBy/' \
         apps/daemon_set.go
+    sed -i '/^func listDaemonPods/,/^}/ s/ListOptions{/&FieldSelector: "status.phase!=Succeeded,status.phase!=Failed", /' apps/daemon_set.go
 
     # Upstream's build embeds the test data. This one reads it from the source tree.
     cat >generated/assets.go <<GO
