@@ -34,7 +34,7 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
 NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh servers teams distributions software catalog volumes backups sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
-SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot
+SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot wireguard
 
 # No target is a file. These could be mistaken for one.
 .PHONY: agent bench build check cli demo deny dist docs format help imager install kube lint pins sbom setup test
@@ -191,6 +191,7 @@ STEPS_providers := $(if $(filter libvirt metal,$(PROVIDERS)),setup-vm) $(addpref
 	$(PROVIDERS:%=run-provider-%) $(if $(filter aws,$(PROVIDERS)),run-aws-faults)
 STEPS_openstack := run-unit-openstack run-provider-openstack
 STEPS_clouds-boot := setup-clouds $(BOOTED:%=run-boot-%)
+STEPS_wireguard := setup-clouds setup-wireguard run-wireguard
 STEPS_e2e := agent run-e2e
 STEPS_kubernetes := setup-oidc setup-promtool agent run-kubernetes
 STEPS_outages := setup-promtool run-outages
@@ -228,6 +229,9 @@ test-upstream: setup build-quick ## Test upstream Kubernetes and the add-ons
 setup-test:
 	@tests/scripts/packages.sh build demo test
 	@tests/scripts/venv.sh $(TARGET)/moto-venv tests/emulators/aws/requirements.txt >/dev/null
+
+setup-wireguard:
+	@tests/scripts/packages.sh wireguard
 
 setup-oidc:
 	@test -e $(CASTRUM_OIDC_PREFIX)/package-lock.json || \
@@ -362,6 +366,9 @@ $(CLOUDS:%=run-provider-%): run-provider-%: lint-%
 
 $(CLOUDS:%=run-boot-%): run-boot-%: lint-%
 	CASTRUM_MODULES=clouds_boot $(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --test-threads $(CLUSTERS) ::$*_
+
+run-wireguard: lint-gcp
+	CASTRUM_MODULES=wireguard $(CARGO_TEST) --test e2e -- --test-threads 1
 
 # The tests that only `aws` has, such as those for stale reads and client tokens.
 run-aws-faults: lint-aws

@@ -264,7 +264,7 @@ impl ProjectPort for MemoryProject {
             .filter(|(_, node)| node.role == Role::Master)
             .filter_map(|(name, node)| {
                 let machine = observed.resources.get(&node.machine)?.machine.as_ref()?;
-                Some(Peer { name: name.clone(), address: machine.address? })
+                Some(Peer::new(name.clone(), machine.address?))
             })
             .collect();
         let creates = steps.iter().filter_map(|step| match &step.action {

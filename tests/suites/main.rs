@@ -32,3 +32,4 @@ mod teams;
 mod upgrade;
 mod vm;
 mod volumes;
+mod wireguard;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{Role, SiteName};
 use castrum_model::network::{AGENT_PORT, IpNet, Port, PortRange, Protocol};
+use castrum_model::wireguard::PeerList;
 use itertools::Itertools;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -16,7 +17,7 @@ use crate::stack::{KubernetesStack, PortScope, Stack};
 /// The component that gets the variable `node.firewall`.
 pub const COMPONENT: &str = "firewall";
 /// The component that gets the variable `peers`.
-pub const PEERS_COMPONENT: &str = "firewall-peers";
+pub const PEERS_COMPONENT: &str = "peer-server";
 
 /// The machines of the cluster, as IPv4 ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -25,6 +26,9 @@ pub struct Peers {
     pub masters: Vec<String>,
     /// The machines that host a network of nodes, which are not restricted.
     pub hypervisors: Vec<String>,
+    /// Whether the masters open their `underlay` ports to any address, for the nodes of other sites.
+    pub admits_other_sites: bool,
+    pub wireguard: Option<PeerList>,
 }
 
 /// The exceptions that do not follow from the blueprint.
@@ -41,18 +45,20 @@ struct Rule {
     ports: PortRange,
     /// `None` if only the node itself may connect.
     from: Option<PortSource>,
+    /// Whether the nodes connect outside the WireGuard tunnel.
+    is_underlay: bool,
 }
 
 impl Rule {
     fn tcp(number: u16, from: PortSource) -> Self {
-        Self { ports: Port { number, protocol: Protocol::Tcp }.into(), from: Some(from) }
+        Self { ports: Port { number, protocol: Protocol::Tcp }.into(), from: Some(from), is_underlay: false }
     }
 
     fn value(&self) -> Value {
         json!({
             "protocol": self.ports.protocol.as_str(),
             "numbers": self.ports.numbers(),
-            "from": self.from.as_ref().map(PortSource::as_str),
+            "from": if self.is_underlay { Some("underlay") } else { self.from.as_ref().map(PortSource::as_str) },
             "range": matches!(self.from, Some(PortSource::Cidr(_))),
         })
     }
@@ -138,7 +144,7 @@ impl Firewall {
 }
 
 fn stack_rules(stack: &Stack, kind: NodeKind) -> Vec<Rule> {
-    let mut rules = vec![Rule::tcp(AGENT_PORT, PortSource::Cluster)];
+    let mut rules = vec![Rule { is_underlay: true, ..Rule::tcp(AGENT_PORT, PortSource::Cluster) }];
     if kind.role == Role::Master {
         rules.push(Rule::tcp(AGENT_PORT, PortSource::Admin));
     }
@@ -148,11 +154,11 @@ fn stack_rules(stack: &Stack, kind: NodeKind) -> Vec<Rule> {
             let from = match port.from {
                 PortScope::Node => None,
                 PortScope::Masters => Some(PortSource::Masters),
-                PortScope::Cluster => Some(PortSource::Cluster),
+                PortScope::Cluster | PortScope::Underlay => Some(PortSource::Cluster),
                 PortScope::Outside if component.is_public_on(kind.role) => Some(PortSource::Anywhere),
                 PortScope::Outside => Some(PortSource::Admin),
             };
-            rules.push(Rule { ports: port.range(), from });
+            rules.push(Rule { ports: port.range(), from, is_underlay: port.from == PortScope::Underlay });
         }
     }
     rules
@@ -171,7 +177,9 @@ pub fn exposed_platform_ports(stack: &Stack, group: &Group) -> Vec<Port> {
 fn group_rules(group: &Group) -> Vec<Rule> {
     let ssh: BTreeSet<u16> = group.machines.iter().filter_map(|host| host.ssh()?.port).chain([22]).collect();
     let opened = group.open_ports.iter().filter(|open| !ssh.contains(&open.port.number));
-    opened.map(|open| Rule { ports: open.port.into(), from: Some(open.from.clone()) }).collect()
+    opened
+        .map(|open| Rule { ports: open.port.into(), from: Some(open.from.clone()), is_underlay: false })
+        .collect()
 }
 
 /// The ranges of a site's `admin` setting. `None` if the setting is malformed.

@@ -27,6 +27,7 @@ use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeNa
 use castrum_model::os::Architecture;
 use castrum_model::resource::{CloudInstance, Disk};
 use castrum_model::secrets::ProvidedSecret;
+use castrum_model::wireguard;
 use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
@@ -92,12 +93,21 @@ impl<'a> ClusterContext<'a> {
     /// Creates the context from the nodes with known addresses, which the caller must have sorted by name.
     pub fn new(nodes: &'a [NodeContext<'a>]) -> Self {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
-        let masters = masters.map(NodeContext::value).collect();
+        let mut masters: Vec<_> = masters.map(NodeContext::value).collect();
+        for master in &mut masters {
+            master["endpoint"] = master["address"].clone();
+        }
         Self { masters, all: nodes, member_lists: None, peers: Peers::default() }
     }
 
     #[must_use]
-    pub fn with_peers(self, peers: Peers) -> Self {
+    pub fn with_peers(mut self, peers: Peers) -> Self {
+        for master in &mut self.masters {
+            let listed = peers.wireguard.as_ref().and_then(|list| list.nodes.get(master["name"].as_str()?));
+            if let Some(endpoint) = listed.and_then(|listed| listed.endpoint) {
+                master["endpoint"] = json!(endpoint);
+            }
+        }
         Self { peers, ..self }
     }
 
@@ -200,6 +210,7 @@ pub struct Renderer {
     /// The variable `node.host`, by group.
     hosts: BTreeMap<String, Value>,
     firewall: Firewall,
+    has_wireguard: bool,
     os_update: Option<u32>,
 }
 
@@ -316,6 +327,7 @@ impl Renderer {
             templates,
             hosts,
             firewall,
+            has_wireguard: stack.has_wireguard(),
             secrets: stack.secrets.clone(),
             os_update: inputs.os_update,
         })
@@ -341,8 +353,20 @@ impl Renderer {
     pub fn needs_firewall(&self, name: &ComponentName) -> bool {
         let listens = self.components[name].component.ports.iter().any(|port| port.from != PortScope::Node);
         listens
-            && name.as_str() != firewall::PEERS_COMPONENT
+            && ![firewall::PEERS_COMPONENT, wireguard::COMPONENT].contains(&name.as_str())
             && self.components.contains_key(firewall::PEERS_COMPONENT)
+    }
+
+    /// Whether the tunnel must work before `name` first starts, because any process may connect to other nodes.
+    pub fn needs_wireguard(&self, name: &ComponentName) -> bool {
+        let exempt =
+            [crate::host::COMPONENT, firewall::COMPONENT, firewall::PEERS_COMPONENT, wireguard::COMPONENT];
+        self.has_wireguard && self.has_process(name) && !exempt.contains(&name.as_str())
+    }
+
+    /// See [`Stack::has_wireguard`].
+    pub fn has_wireguard(&self) -> bool {
+        self.has_wireguard
     }
 
     /// The enabled components that must be upgraded on every master before `name` is upgraded.

@@ -153,7 +153,8 @@ pub struct Component {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ingress: bool,
     /// The setting that enables the component, as `SETTING` or `COMPONENT.SETTING`. If its value is `false`, `none`
-    /// or empty, the component is left out and dropped from the `requires` of others. A leading `!` inverts this.
+    /// or empty, the component is left out and dropped from the `requires` of others. A leading `!` inverts this. With a
+    /// trailing `=VALUE`, only that value enables the component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub enabled_by: Option<String>,
     /// The components that must be healthy, on every node that runs them, before this one starts.
@@ -344,6 +345,8 @@ pub enum PortScope {
     Masters,
     /// Every node of the cluster.
     Cluster,
+    /// Every node, outside the WireGuard tunnel. If the tunnel connects several sites, a master admits any address.
+    Underlay,
     /// Clients outside the cluster: any address on public agents and for a component with `ingress`, else the admin zone.
     Outside,
 }

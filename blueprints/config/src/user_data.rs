@@ -166,10 +166,7 @@ mod tests {
             incarnation: 1,
             expires: 2_000_000_000,
             masters: (1..=7)
-                .map(|n| Peer {
-                    name: format!("masters-{n}").parse().expect("a name"),
-                    address: [10, 0, 0, n].into(),
-                })
+                .map(|n| Peer::new(format!("masters-{n}").parse().expect("a name"), [10, 0, 0, n].into()))
                 .collect(),
             ca: "x".repeat(900),
             verify_key: "y".repeat(44),

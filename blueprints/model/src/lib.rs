@@ -24,3 +24,4 @@ pub mod trust;
 pub mod units;
 pub mod volumes;
 pub mod wire;
+pub mod wireguard;

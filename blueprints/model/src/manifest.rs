@@ -291,8 +291,19 @@ impl Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
     pub name: NodeName,
-    /// The node's address inside the cluster.
+    /// The address at which the node's agent is reached: that in the cluster, unless the node `is_remote`.
     pub address: IpAddr,
+    /// Whether this is a master of another site, to which no route may exist. NAT may be in between, and only the ports that stay
+    /// outside the tunnel are open.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote: bool,
+}
+
+impl Peer {
+    /// A node that is reached at its address in the cluster.
+    pub fn new(name: NodeName, address: IpAddr) -> Self {
+        Self { name, address, is_remote: false }
+    }
 }
 
 /// The desired state of one component on one node.

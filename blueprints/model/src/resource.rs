@@ -504,6 +504,9 @@ pub struct ExistingMachine {
     pub address: String,
     /// The address by which the other nodes reach the machine, if that differs from `address`.
     pub private_address: Option<IpAddr>,
+    /// The address by which the nodes of other sites reach a master with WireGuard, if that differs from `address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_address: Option<IpAddr>,
     /// The SSH port. `None` uses the port from `~/.ssh/config`, or else 22.
     pub port: Option<u16>,
     /// The user to log in as; it must be root or have sudo without a password.

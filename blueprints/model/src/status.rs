@@ -11,6 +11,7 @@ use crate::manifest::Batch;
 use crate::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
 use crate::preflight::PreflightReport;
 use crate::trust::Validity;
+use crate::wireguard;
 
 /// The state of one node, as reported by its node agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -72,6 +73,9 @@ pub struct NodeStatus {
     /// Whether installed updates take effect only after a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_required: bool,
+    /// The state of the tunnel; `None` unless it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wireguard: Option<wireguard::Report>,
     /// An error that prevents the whole node from converging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -114,6 +118,7 @@ impl NodeStatus {
             availability: None,
             updating_os: false,
             reboot_required: false,
+            wireguard: None,
             problem: None,
             problem_since: None,
         }

@@ -7,7 +7,7 @@
 //! | `PUT /v1/upstream/<digest>/<node>` `null` | that node | the [`Peer`](crate::manifest::Peer) to download the blob from, or `null` for the masters |
 //! | `GET /v1/holders/<digest>` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: some nodes that reported having the blob |
 //! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, or the CLI | [`SignedManifest`]; waits up to 25 s; 204 if none is newer |
-//! | `PUT /v1/status` [`NodeStatus`] | that node | 204 |
+//! | `PUT /v1/status?remote=<bool>` [`NodeStatus`] | that node | 204; the source address of a remote node is given to no other |
 //! | `GET /v1/nodes` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: the nodes with a recent heartbeat on this master |
 //! | `POST /v1/probe` [`ProbeRequest`] | any node | [`ProbeResponse`]; 503 before the first manifest |
 //! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | [`RemainingWorkloads`](crate::availability::RemainingWorkloads) once set; 503 if it cannot be set now |

@@ -32,13 +32,13 @@ use castrum_model::resource::{
 use castrum_model::settings::Settings;
 use itertools::Itertools;
 
-use crate::firewall;
 use crate::lock::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
     machine_role, node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::observed::{DecommissionStage, Heartbeat, Observed};
 use crate::requirements::for_kind;
+use crate::{firewall, wireguard};
 use infrastructure::{AGENT, Infrastructure};
 
 pub use infrastructure::balancer_name;
@@ -177,6 +177,12 @@ impl Desired {
 
     pub fn masters(&self) -> impl Iterator<Item = (&NodeName, &DesiredNode)> {
         self.nodes.iter().filter(|(_, node)| node.role == Role::Master)
+    }
+
+    /// Whether the nodes are in several sites, or move from one to another.
+    pub fn has_several_sites(&self) -> bool {
+        !self.site_moves.departures.is_empty()
+            || !self.nodes.values().map(|node| &node.machine.site).all_equal()
     }
 
     /// Whether the masters may hold data, because the initial members are recorded.
@@ -400,6 +406,16 @@ pub enum ResolveError {
          and add a new group with that value"
     )]
     IngressChanged { group: GroupName },
+    #[error(
+        "the traffic between the nodes is encrypted, and cannot return to clear text: set `stack.settings.pod-network.backend` \
+         to `wireguard`"
+    )]
+    WireGuardRemoved,
+    #[error(
+        "the nodes that leave site `{site}` cannot switch to WireGuard during the move: first apply only the change of \
+         `stack.settings.pod-network.backend`, and then move the groups"
+    )]
+    SwitchDuringMove { site: SiteName },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }
@@ -413,6 +429,7 @@ pub fn resolve(
 ) -> Result<Desired, ResolveError> {
     let pins = &record.pins;
     check_architectures(blueprint, &record.state)?;
+    check_wireguard(blueprint, stack, record)?;
     let not_pinned = || ResolveError::NotPinned { item: "the node agent".to_owned() };
     let architecture = blueprint.master_architecture();
     let mut agents = BTreeMap::from([(architecture, pins.agent.clone().ok_or_else(not_pinned)?)]);
@@ -564,6 +581,18 @@ fn check_architectures(blueprint: &Blueprint, state: &ClusterState) -> Result<()
         }
     }
     Ok(())
+}
+
+fn check_wireguard(blueprint: &Blueprint, stack: &Stack, record: &ClusterRecord) -> Result<(), ResolveError> {
+    if !stack.has_wireguard() && wireguard::is_active(&record.state) {
+        return Err(ResolveError::WireGuardRemoved);
+    }
+
+    let is_switching = stack.has_wireguard() && wireguard::has_clear_traffic(&record.state);
+    match record.pins.departing_groups(blueprint).next() {
+        Some((site, ..)) if is_switching => Err(ResolveError::SwitchDuringMove { site: site.clone() }),
+        _ => Ok(()),
+    }
 }
 
 fn previous_variants(pins: &Pins) -> BTreeMap<(Digest, Architecture), Blob> {

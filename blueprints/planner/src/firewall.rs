@@ -84,7 +84,16 @@ pub fn peers(desired: &Desired, observed: &Observed) -> Peers {
     let networks = observed.resources.values().filter(|resource| resource.path.kind == ResourceKind::Network);
     let hypervisors: Vec<IpAddr> =
         networks.filter_map(|network| network.address.as_ref()?.parse().ok()).collect();
-    Peers { cluster: ranges(&cluster), masters: ranges(&masters), hypervisors: ranges(&hypervisors) }
+
+    let sites = observed.machine_paths().map(|path| &path.site);
+    let mut sites = sites.chain(desired.nodes.values().map(|node| &node.machine.site));
+    Peers {
+        cluster: ranges(&cluster),
+        masters: ranges(&masters),
+        hypervisors: ranges(&hypervisors),
+        admits_other_sites: desired.renderer.has_wireguard() && !sites.all_equal(),
+        wireguard: desired.state.wireguard().cloned(),
+    }
 }
 
 fn ranges(addresses: &[IpAddr]) -> Vec<String> {

@@ -16,6 +16,7 @@ use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, ResourceSpec};
 use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use castrum_model::wire::ManifestVersion;
+use castrum_model::wireguard;
 
 use self::classes::NewAgents;
 use crate::desired::{Desired, DesiredNode};
@@ -295,6 +296,7 @@ impl SimulatedCluster {
                 self.observed.record_status(status, 0, self.now);
             }
             Action::Renew { node, .. } => self.renew(node),
+            Action::SetPeers { list, .. } => self.distribute_peers(list.serial),
             Action::AdvanceKeyRotation { .. } => {
                 self.desired = self.desired.clone().with_keys(self.desired.keys.next_stage());
             }
@@ -310,6 +312,16 @@ impl SimulatedCluster {
                 self.observed.record_decommission_stage(node, DecommissionStage::Removed);
             }
             Action::Publish { manifest, .. } => self.publish(manifest),
+        }
+    }
+
+    /// Simulates that the list of peers reaches every node that runs the tunnel.
+    fn distribute_peers(&mut self, serial: u64) {
+        let heartbeats = self.observed.nodes.values_mut().filter_map(|node| node.heartbeat.as_mut());
+        for heartbeat in heartbeats {
+            if let Some(report) = &mut Arc::make_mut(&mut heartbeat.status).wireguard {
+                report.serial = serial;
+            }
         }
     }
 
@@ -390,7 +402,7 @@ impl SimulatedCluster {
         }
 
         let components = manifest.components.iter().map(|c| (c.name.clone(), healthy(c, manifest, now)));
-        let status = NodeStatus {
+        let mut status = NodeStatus {
             generation: manifest.generation,
             content: Some(manifest.content.clone()),
             rolled_back: None,
@@ -402,6 +414,10 @@ impl SimulatedCluster {
             components: components.collect(),
             ..self.next_status(&manifest.node)
         };
+        if status.wireguard.is_none() && status.components.contains_key(wireguard::COMPONENT) {
+            let serial = self.desired.state.wireguard().map_or(0, |list| list.serial);
+            status.wireguard = Some(wireguard::Report::assumed(&manifest.node, serial));
+        }
         self.observed.record_enabled(manifest);
         self.observed.record_status(status, 0, now);
     }

@@ -35,3 +35,4 @@ mod rollout;
 pub mod safety;
 pub mod software;
 pub mod volume_moves;
+pub mod wireguard;

@@ -31,7 +31,8 @@ pub fn for_kind(
     let mut requirements = Requirements { ignored, platform, ..Requirements::default() };
 
     let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
-    if sites.len() > 1 {
+    // The tunnel tests its own paths, which do not exist before it starts.
+    if sites.len() > 1 && !stack.has_wireguard() {
         requirements.sites =
             blueprint.groups.iter().map(|(name, group)| (name.clone(), group.site.clone())).collect();
     }
@@ -47,8 +48,12 @@ pub fn for_kind(
         }
         if runs {
             add_disk_space(&mut requirements, STORE_DIR, size * UNPACK_RATIO);
-            add_component(&mut requirements, name, component);
+            add_component(&mut requirements, name, component, stack.has_wireguard());
         }
+    }
+
+    if stack.has_wireguard() {
+        requirements.mtu = 0;
     }
     requirements
 }
@@ -65,7 +70,12 @@ pub(crate) fn platform(kind: NodeKind, architecture: Architecture, stack: &Stack
     }
 }
 
-fn add_component(requirements: &mut Requirements, name: &ComponentName, component: &Component) {
+fn add_component(
+    requirements: &mut Requirements,
+    name: &ComponentName,
+    component: &Component,
+    has_wireguard: bool,
+) {
     let ComponentRequirements { cpus, memory_mib, disk_mib, kernel, recommended, mtu, conflicts, .. } =
         &component.requirements;
     requirements.millicpus += thousandths(*cpus);
@@ -79,7 +89,7 @@ fn add_component(requirements: &mut Requirements, name: &ComponentName, componen
     requirements.conflicts.extend(component.account.as_deref().map(Conflict::with_account));
     for listed in &component.ports {
         let Some(port) = listed.port() else { continue };
-        let from = client_roles(listed.from);
+        let from = client_roles(listed.from, has_wireguard);
         match requirements.ports.iter_mut().find(|served| served.port == port && served.component == *name) {
             Some(served) => served.from.extend(from),
             None => requirements.ports.push(ServedPort { port, component: name.clone(), from }),
@@ -93,12 +103,13 @@ fn add_disk_space(requirements: &mut Requirements, directory: &str, mib: u64) {
     }
 }
 
-/// The roles whose nodes must be able to reach a port. External clients are not checked.
-fn client_roles(scope: PortScope) -> BTreeSet<Role> {
+/// The roles whose nodes must be able to reach a port. External clients are not checked, nor are ports inside the tunnel.
+fn client_roles(scope: PortScope, has_wireguard: bool) -> BTreeSet<Role> {
     match scope {
         PortScope::Node | PortScope::Outside => BTreeSet::new(),
+        PortScope::Masters | PortScope::Cluster if has_wireguard => BTreeSet::new(),
         PortScope::Masters => [Role::Master].into(),
-        PortScope::Cluster => Role::ALL.into(),
+        PortScope::Cluster | PortScope::Underlay => Role::ALL.into(),
     }
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod add_ons;
 pub(crate) mod blueprint_edit;
 pub(crate) mod checkout;
 pub(crate) mod context;
+pub(crate) mod endpoints;
 pub(crate) mod host_files;
 pub(crate) mod platform;
 pub(crate) mod problems;

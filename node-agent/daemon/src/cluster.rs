@@ -1,7 +1,6 @@
 //! Requests to the masters: finding other nodes, and changing this node's availability.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use castrum_model::availability::{Availability, RemainingWorkloads};
@@ -65,10 +64,12 @@ impl Cluster {
 
     /// The other nodes that have recently reported to any master. Masters that do not respond within `timeout`
     /// are skipped.
-    pub(crate) async fn nodes(&self, timeout: Duration) -> BTreeMap<NodeName, IpAddr> {
+    pub(crate) async fn nodes(&self, timeout: Duration) -> BTreeMap<NodeName, Peer> {
         let requests = self.masters.all().into_iter().map(|master| async move {
             let call = Call::get("/v1/nodes", timeout).limit(NODES_LIMIT);
-            self.client.json::<Vec<Peer>>(&master, call).await
+            let nodes = self.client.json::<Vec<Peer>>(&master, call).await?;
+            // The nodes of another site are out of reach.
+            Ok::<_, HttpError>(if master.is_remote { vec![master] } else { nodes })
         });
         let mut all = self.relay.as_ref().map(Relay::nodes).unwrap_or_default();
         for response in join_all(requests).await {
@@ -78,7 +79,7 @@ impl Cluster {
             }
         }
         all.retain(|peer| peer.name != self.node);
-        all.into_iter().map(|peer| (peer.name, peer.address)).collect()
+        all.into_iter().map(|peer| (peer.name.clone(), peer)).collect()
     }
 
     /// Joins the blob's download tree on the selected master, and returns the node to download from. `None` means
@@ -88,7 +89,7 @@ impl Cluster {
             return None;
         }
 
-        let master = self.masters.current()?;
+        let master = self.masters.current().filter(|master| !master.is_remote)?;
         let path = format!("/v1/upstream/{digest}/{}", self.node);
         let call = Call::with_body(Method::PUT, &path, &(), UPSTREAM_TIMEOUT);
         self.client.json(&master, call).await.unwrap_or_else(|error| {
@@ -110,7 +111,7 @@ impl Cluster {
 
     async fn request_holders(&self, masters: &[Peer], digest: &Digest) -> Vec<Peer> {
         let path = format!("/v1/holders/{digest}");
-        for master in masters {
+        for master in masters.iter().filter(|master| !master.is_remote) {
             match self.client.json(master, Call::get(&path, HOLDERS_TIMEOUT)).await {
                 Ok(peers) => return peers,
                 Err(error) => {

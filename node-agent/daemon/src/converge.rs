@@ -28,6 +28,7 @@ use castrum_model::preflight::Measurements;
 use castrum_model::status::NodeStatus;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
 use tracing::{error, field, info, warn};
 
 use crate::actions::ActionExecutor;
@@ -152,6 +153,8 @@ impl Converger {
         let mut stop = std::pin::pin!(stop);
         let systemd = self.executor.systemd.clone();
         let mut wake = Instant::now();
+        let mut reports = tokio::time::interval(Duration::from_secs(1));
+        reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if wake <= Instant::now() {
                 wake = instant(self.round());
@@ -185,6 +188,10 @@ impl Converger {
                     if let Ok((component, log)) = read {
                         self.machine.set_log(&component, log);
                     }
+                }
+                _ = reports.tick(), if self.status.has_wireguard() => {
+                    self.status.refresh_wireguard_report();
+                    continue;
                 }
                 () = tokio::time::sleep_until(wake.into()) => {}
             }

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_model::manifest::SignedManifest;
+use castrum_model::wireguard::UNDERLAY_SEGMENT;
+use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -100,8 +102,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let peers = Arc::new(PeerHandler::new(accepted.clone()));
     let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status, Limits::default())?;
     let port = identity.api_port;
-    let listener =
-        bind_any(port, TcpListener::bind).await.map_err(|source| ServiceError::Listen { port, source })?;
+    let listener = listen(port).await.map_err(|source| ServiceError::Listen { port, source })?;
 
     let systemd = Systemd::default();
     let executor =
@@ -118,6 +119,12 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     Converger::new(Arc::new(executor), machine, self_update, status_sender, accept).run(offered, stop).await;
     tracing::info!("the agent stopped; components keep running");
     Ok(())
+}
+
+async fn listen(port: u16) -> io::Result<TcpListener> {
+    let listener = bind_any(port, TcpListener::bind).await?;
+    SockRef::from(&listener).set_tcp_mss(UNDERLAY_SEGMENT)?;
+    Ok(listener)
 }
 
 /// Polls for this node's manifests. After a self-update, first waits until a master has its status and its

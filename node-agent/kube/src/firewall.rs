@@ -3,20 +3,20 @@
 //! Two tables have the same rules. The ordinary one outlasts this process. The locked one belongs to an `nft` process, so
 //! `nft flush ruleset` skips it (nft(8), "Table flags"). This role does not use the API.
 
-pub mod peers;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
+use ipnet::Ipv4Net;
+use itertools::Itertools;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
 use crate::controller::Controller;
 use crate::nft::Monitor;
+use crate::peers::{self, Peers, Subscription};
 use crate::status::replace_file;
-use peers::Subscription;
 
 const TABLE: &str = "castrum-firewall";
 /// The rules that admit the last known peers. `chains.nft` includes the file, also at boot.
@@ -27,7 +27,7 @@ pub struct Args {
     /// The directory with `table.nft` and `locked.nft`
     #[arg(long)]
     config: PathBuf,
-    /// A file with the address of each master
+    /// A file with the address and the endpoint of each master
     #[arg(long)]
     masters: PathBuf,
     #[command(flatten)]
@@ -100,7 +100,8 @@ pub async fn run(args: Args) -> Result<()> {
 
     let reconcile = async || {
         let saved = fs::read_to_string(PEER_RULES).ok();
-        let rules = subscription.rules().or_else(|| saved.clone());
+        let rules = subscription
+            .with_lists(|lists| if lists.is_empty() { saved.clone() } else { Some(rules(lists)) });
         let rules = rules.with_context(|| {
             format!(
                 "no master has sent the nodes' addresses; check that its port {}/tcp is open",
@@ -121,5 +122,35 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = controller.run(reconcile) => result,
         () = subscription.run(&args.masters) => Ok(()),
+    }
+}
+
+/// Extends the stack's chains to admit the machines that any of `lists` has.
+fn rules(lists: &[&Peers]) -> String {
+    let chain = |name: &str, select: fn(&Peers) -> &Vec<Ipv4Net>| {
+        let ranges = Ipv4Net::aggregate(&lists.iter().copied().flat_map(select).copied().collect());
+        if ranges.is_empty() {
+            return String::new();
+        }
+        format!("chain {name} {{ ip saddr {{ {} }} accept; }}\n", ranges.iter().join(", "))
+    };
+
+    let admits_other_sites = lists.iter().any(|peers| peers.admits_other_sites);
+    chain("from_node_address", |peers| &peers.cluster)
+        + &chain("from_masters", |peers| &peers.masters)
+        + &chain("exempt", |peers| &peers.hypervisors)
+        + if admits_other_sites { "chain from_other_site { accept; }\n" } else { "" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn outdated_master_does_not_shut_out_a_new_node() {
+        let old: Peers = from_yaml("{cluster: [10.0.0.2/32], masters: [], hypervisors: []}");
+        let new: Peers = from_yaml("{cluster: [10.0.0.2/31], masters: [], hypervisors: []}");
+        assert_eq!(rules(&[&new, &old]), "chain from_node_address { ip saddr { 10.0.0.2/31 } accept; }\n");
     }
 }

@@ -20,6 +20,7 @@ mod network;
 mod nft;
 mod nodes;
 mod observability;
+mod peers;
 mod policy;
 mod probe;
 mod public_agents;
@@ -32,6 +33,7 @@ mod status;
 mod tls;
 mod volumes;
 mod wire;
+mod wireguard;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -64,8 +66,6 @@ enum Role {
     ExternalNetwork(network::external::Args),
     /// Keep the firewall of this node loaded
     Firewall(firewall::Args),
-    /// Send the addresses of the cluster's machines to the firewalls of all nodes
-    FirewallPeers(firewall::peers::PeerArgs),
     /// Give the ingress its view of the API, write the status of Ingresses, and order their certificates
     IngressGateway(ingress::Args),
     /// Report the sizes of local volumes, and where they could move
@@ -89,6 +89,8 @@ enum Role {
     NodeMetadata(nodes::Args),
     /// Serve the resource metrics API, and the logs and figures of namespaces, through the API server
     ObservabilityApi(observability::Args),
+    /// Send the addresses and the public keys of the cluster's machines to all nodes
+    PeerServer(peers::PeerArgs),
     /// Compile the network policies into rules for each node
     PolicyServer(policy::server::Args),
     /// Verify that new pods start and communicate on this node
@@ -113,6 +115,8 @@ enum Role {
     },
     /// Connect rsync to another node's volume server
     VolumeTunnel(volumes::rsync::TunnelArgs),
+    /// Carry the traffic between this node and the others through WireGuard
+    Wireguard(wireguard::Args),
 }
 
 async fn run(role: Role) -> Result<()> {
@@ -123,7 +127,6 @@ async fn run(role: Role) -> Result<()> {
         Role::Etcd(args) => etcd::run(args).await,
         Role::ExternalNetwork(args) => network::external::run(args).await,
         Role::Firewall(args) => firewall::run(args).await,
-        Role::FirewallPeers(args) => firewall::peers::serve(args).await,
         Role::IngressGateway(args) => ingress::run(args).await,
         Role::InspectVolumes(tls) => volumes::inspect::run(&tls).await,
         Role::LoadBalancer(args) => load_balancer::allocation::run(args).await,
@@ -135,6 +138,7 @@ async fn run(role: Role) -> Result<()> {
         Role::NetworkPolicy(args) => policy::node::run(args).await,
         Role::NodeMetadata(args) => nodes::run(args).await,
         Role::ObservabilityApi(args) => observability::run(args).await,
+        Role::PeerServer(args) => peers::serve(args).await,
         Role::PolicyServer(args) => policy::server::run(args).await,
         Role::Probe(args) => probe::run(args).await,
         Role::ProvisionVolumes => volumes::provisioner::run().await,
@@ -146,6 +150,7 @@ async fn run(role: Role) -> Result<()> {
             drain::set(&node, availability, !no_leader_election).await
         }
         Role::VolumeTunnel(args) => volumes::rsync::tunnel(args).await,
+        Role::Wireguard(args) => wireguard::run(args).await,
     }
 }
 

@@ -1,8 +1,10 @@
-//! The pod network: routed veth pairs on each node, and VXLAN between the nodes.
+//! The pod network: routed veth pairs on each node, and VXLAN or WireGuard between the nodes.
 //!
 //! The controller manager gives each Node a pod range. On the VXLAN device, a node has the first address of its range, and
 //! a MAC address that is derived from its node address. Nodes therefore need to read only the Nodes, and write nothing.
 //! The kernel state stays in place when the controller stops.
+//!
+//! With WireGuard, that address is on the tunnel's device, and the tunnel's controller adds the routes to other nodes.
 
 pub mod attachments;
 pub mod cni;
@@ -10,6 +12,7 @@ mod device;
 pub mod external;
 mod kube_proxy;
 pub mod metadata;
+pub mod pod_ranges;
 mod routes;
 mod rules;
 mod silent_nodes;
@@ -26,6 +29,8 @@ use kube::{Api, ResourceExt as _};
 use crate::api::{self, NODE_LABEL};
 use crate::controller::Controller;
 use crate::nft::Table;
+use crate::wireguard;
+pub use device::{find as find_link, uplink};
 
 pub const VXLAN_PORT: u16 = 8472;
 /// The address of the DNS server on every node.
@@ -86,10 +91,27 @@ struct Network {
     own_range: Ipv4Net,
     peers: Vec<NetworkNode>,
     mtu: u32,
+    backend: Backend,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Backend {
+    Vxlan,
+    WireGuard,
+}
+
+impl Backend {
+    /// The largest packet that passes over an uplink with `interface_mtu`, in bytes.
+    fn mtu(self, interface_mtu: u32) -> u32 {
+        match self {
+            Self::Vxlan => interface_mtu.saturating_sub(VXLAN_OVERHEAD),
+            Self::WireGuard => wireguard::device_mtu(interface_mtu),
+        }
+    }
 }
 
 impl Network {
-    fn desired(args: &Args, nodes: &[NetworkNode], interface_mtu: u32) -> Result<Self> {
+    fn desired(args: &Args, nodes: &[NetworkNode], interface_mtu: u32, backend: Backend) -> Result<Self> {
         let own = nodes.iter().find(|node| node.name == args.node);
         let own =
             own.context("this node has no Node with a pod range yet; the controller manager assigns it")?;
@@ -106,7 +128,8 @@ impl Network {
         Ok(Self {
             own_range: own.range,
             peers: peers.cloned().collect(),
-            mtu: args.max_mtu.min(interface_mtu.saturating_sub(VXLAN_OVERHEAD)),
+            mtu: args.max_mtu.min(backend.mtu(interface_mtu)),
+            backend,
         })
     }
 }
@@ -134,7 +157,9 @@ pub async fn run(args: Args) -> Result<()> {
 
     let reconcile = async || {
         let uplink = device::uplink(&netlink, args.address).await?;
-        let network = Network::desired(&args, &nodes.list()?, uplink.mtu)?;
+        let backend = if wireguard::is_active() { Backend::WireGuard } else { Backend::Vxlan };
+        let network = Network::desired(&args, &nodes.list()?, uplink.mtu, backend)?;
+        pod_ranges::write(&network.peers)?;
         send_peers.send_replace(network.peers.iter().map(|peer| peer.range).collect());
 
         // The rules come first, so that the device never receives unfiltered packets. Pods start once CNI is configured.
@@ -201,18 +226,21 @@ mod tests {
         ];
         let nodes: Vec<_> = nodes.into_iter().flatten().collect();
 
-        let network = Network::desired(&args(), &nodes, 1500).unwrap();
+        let network = Network::desired(&args(), &nodes, 1500, Backend::Vxlan).unwrap();
         assert_eq!(network.own_range.to_string(), "10.1.0.0/24");
         assert_eq!(network.peers, nodes[1..2]);
         assert_eq!(network.peers[0].address, Ipv4Addr::new(192, 0, 2, 2));
-        assert!(Network::desired(&args(), &nodes[1..], 1500).is_err());
+        assert!(Network::desired(&args(), &nodes[1..], 1500, Backend::Vxlan).is_err());
     }
 
     #[test]
     fn mtu_follows_the_interface_up_to_the_limit() {
         let nodes = [node("own", "10.1.0.0/24", "192.0.2.1").unwrap()];
-        let mtus =
-            [1450, 1500, 9001].map(|interface| Network::desired(&args(), &nodes, interface).unwrap().mtu);
-        assert_eq!(mtus, [1400, 1450, 1450]);
+        let mtus = |backend| {
+            [1450, 1500, 9001]
+                .map(|interface| Network::desired(&args(), &nodes, interface, backend).unwrap().mtu)
+        };
+        assert_eq!(mtus(Backend::Vxlan), [1400, 1450, 1450]);
+        assert_eq!(mtus(Backend::WireGuard), [1390, 1420, 1420]);
     }
 }

@@ -71,7 +71,7 @@ impl TlsFiles {
         format!("--ca={} --identity={}", self.ca.display(), self.identity.display())
     }
 
-    fn authorities(&self) -> Result<RootCertStore> {
+    pub fn authorities(&self) -> Result<RootCertStore> {
         let mut authorities = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(&read(&self.ca)?) {
             authorities.add(certificate?)?;

@@ -1,6 +1,6 @@
 //! Connections between nodes that have mutual TLS, and carry lines of JSON before any other protocol.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -23,13 +23,22 @@ pub type ClientStream = BufReader<client::TlsStream<TcpStream>>;
 pub type ServerStream = BufReader<server::TlsStream<TcpStream>>;
 
 pub async fn connect(connector: &TlsConnector, address: IpAddr, port: u16) -> Result<ClientStream> {
+    connect_at(connector, address, (address, port).into()).await
+}
+
+/// Connects to the node that has `address` in its certificate, but is reached at `endpoint`.
+pub async fn connect_at(
+    connector: &TlsConnector,
+    address: IpAddr,
+    endpoint: SocketAddr,
+) -> Result<ClientStream> {
     let connect = async {
-        let socket = TcpStream::connect((address, port)).await?;
+        let socket = TcpStream::connect(endpoint).await?;
         configure(&socket)?;
         connector.connect(address.into(), socket).await
     };
     let stream = timeout(CONNECT_TIMEOUT, connect).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    Ok(BufReader::new(stream.with_context(|| format!("failed to connect to {address}:{port}"))?))
+    Ok(BufReader::new(stream.with_context(|| format!("failed to connect to {endpoint}"))?))
 }
 
 /// Returns the common name in the caller's certificate, and the first line.

@@ -170,15 +170,33 @@ impl ExistingHosts {
 
     /// Simulates power loss. The link goes down first, because the kernel would close the connections of killed processes.
     pub fn cut_power(&self, number: usize) {
-        self.exec_in_network(number, "ip link set eth0 down").expect("the link goes down");
-        kill_init(&self.machine_dir(number));
+        self.cut_power_of(&format!("rack-{number}"));
+    }
+
+    pub fn cut_power_of(&self, name: &str) {
+        self.exec_in_network_of(name, "ip link set eth0 down").expect("the link goes down");
+        kill_init(&self.named_machine_dir(name));
+    }
+
+    pub fn exec_in_network_of(&self, name: &str, line: &str) -> Result<String, String> {
+        enter(&self.named_machine_dir(name), &["--net", "sh", "-c", line])
     }
 
     /// Starts a host after [`Self::cut_power`]. Does not wait until it has booted.
     pub fn power_on(&self, number: usize) {
-        let provider = local(&self.cluster, LocalOptions::default());
+        self.power_on_with(&format!("rack-{number}"), LocalOptions::default());
+    }
+
+    /// Like [`Self::power_on`], for a host from [`Self::launch`].
+    pub fn relaunch(&self, name: &str, mtu: u16) {
+        self.power_on_with(name, LocalOptions { outbound: true, ..LocalOptions::default() });
+        self.exec_in_network_of(name, &format!("ip link set eth0 mtu {mtu}")).expect("the MTU is set");
+    }
+
+    fn power_on_with(&self, name: &str, options: LocalOptions) {
+        let provider = local(&self.cluster, options);
         let power = provider.power().expect("the local provider supports power control");
-        let path = resource_path(ResourceKind::Machine, &format!("rack-{number}"));
+        let path = resource_path(ResourceKind::Machine, name);
 
         for state in [PowerState::Off, PowerState::On] {
             block_on(power.set(&path, state)).expect("the power state is set");

@@ -41,7 +41,7 @@ pub use stack::write_example;
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
 /// A copy with which the cluster is destroyed if a failed test has left an invalid blueprint.
 const INITIAL_BLUEPRINT: &str = "cluster.initial";
-const SECOND_HOSTS_DIR: &str = "second-hosts";
+const MORE_HOSTS_DIR: &str = "more-hosts";
 
 /// Timeout for one `apply`, sufficient even on a busy machine.
 pub const APPLY_TIMEOUT: Duration = Duration::from_mins(10);
@@ -66,9 +66,9 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// A directory for a second set of [`ExistingHosts`], which is also deleted with the project.
-    pub fn second_hosts_dir(&self) -> PathBuf {
-        let dir = self.dir.join(SECOND_HOSTS_DIR);
+    /// A directory for a further set of [`ExistingHosts`], which is also deleted with the project.
+    pub fn hosts_dir(&self, name: &str) -> PathBuf {
+        let dir = self.dir.join(MORE_HOSTS_DIR).join(name);
         fs::create_dir_all(&dir).expect("a directory");
         dir
     }
@@ -354,7 +354,9 @@ fn destroy_cluster(dir: &Path) -> Vec<String> {
 fn clean_up(dir: &Path) -> Vec<String> {
     let mut left = isolation::run_inside(dir, || destroy_cluster(dir));
     left.extend(existing_hosts::delete_hosts(dir));
-    left.extend(existing_hosts::delete_hosts(&dir.join(SECOND_HOSTS_DIR)));
+    for more in fs::read_dir(dir.join(MORE_HOSTS_DIR)).into_iter().flatten().flatten() {
+        left.extend(existing_hosts::delete_hosts(&more.path()));
+    }
     if left.is_empty() {
         data_disks::unmount_all(dir);
         isolation::delete_namespace(dir);

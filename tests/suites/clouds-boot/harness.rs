@@ -48,7 +48,8 @@ pub struct BootedCloud {
     pub world: TestCluster,
     pub account: Account,
     runtime: Runtime,
-    hosts: ExistingHosts,
+    /// The nodes of the instances, under their node names.
+    pub hosts: ExistingHosts,
     enforcer: Child,
     node_thread: Option<JoinHandle<()>>,
     host_namespace: File,
@@ -123,14 +124,12 @@ impl BootedCloud {
 
     /// Runs `download` with this machine's routes. It must not contact the cluster, whose addresses may exist in reality.
     pub fn on_host_network<T: Send>(&self, download: impl FnOnce() -> T + Send) -> T {
-        let namespace = &self.host_namespace;
-        thread::scope(|threads| {
-            let worker = threads.spawn(|| {
-                enter(namespace);
-                download()
-            });
-            worker.join().unwrap_or_else(|panic| resume_unwind(panic))
-        })
+        run_in(&self.host_namespace, download)
+    }
+
+    /// Runs `work` in the namespace that has the nodes' bridge.
+    pub fn in_cloud_network<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        run_in(&open(&self.namespaces.cloud), work)
     }
 
     /// A command with the CLI's directory, environment and network, including the account's credentials.
@@ -261,6 +260,17 @@ fn parse<T: DeserializeOwned>(line: &str) -> T {
 
 fn open(namespace: &Path) -> File {
     File::open(namespace).expect("the namespace exists")
+}
+
+/// Runs `work` on a thread in a network namespace.
+pub fn run_in<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|threads| {
+        let worker = threads.spawn(|| {
+            enter(namespace);
+            work()
+        });
+        worker.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
 }
 
 /// Moves the calling thread into a network namespace.

@@ -3,7 +3,7 @@
 mod availability;
 mod controllers;
 mod example;
-mod harness;
+pub(crate) mod harness;
 mod live;
 mod one_server;
 mod site_move;

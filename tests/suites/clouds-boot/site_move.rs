@@ -30,7 +30,7 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
         serde_json::from_slice(&std::fs::read(world.blueprint()).expect("a file")).expect("JSON");
 
     let network = NetworkSpec { nodes: 3, cidr: Some(PEERED_RANGE.to_owned()), ..NetworkSpec::default() };
-    let hosts = ExistingHosts::create_in(&world.second_hosts_dir(), network);
+    let hosts = ExistingHosts::create_in(&world.hosts_dir("rack"), network);
     world.set("sites", json!({ "rack": { "provider": "ssh" } }));
     for (number, (group, role)) in (1..).zip(GROUPS) {
         hosts.add_default_route(number);

@@ -146,7 +146,7 @@ pub fn host_name(number: usize) -> String {
 
 /// The calling thread stays outside the namespace, so that it can still download.
 fn create_hosts(world: &TestCluster) -> ExistingHosts {
-    ExistingHosts::prepare(&world.second_hosts_dir());
+    ExistingHosts::prepare(&world.hosts_dir("image"));
 
     thread::scope(|threads| {
         let inside = threads.spawn(|| {

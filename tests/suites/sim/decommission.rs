@@ -135,6 +135,7 @@ fn with_existing_hosts(mut cluster: Cluster, group: &str, addresses: &[&str]) ->
         address: (*address).to_owned(),
         node_name: None,
         private_address: None,
+        public_address: None,
         port: None,
         user: None,
         key: None,

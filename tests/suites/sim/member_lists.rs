@@ -310,6 +310,7 @@ fn existing_host_cannot_become_a_master_under_another_name() {
             let key = none.clone();
             let host_key = none;
             spec.existing = Some(ExistingMachine {
+                public_address: None,
                 address,
                 node_name: None,
                 private_address: None,

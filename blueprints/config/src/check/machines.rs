@@ -13,7 +13,7 @@ use crate::document::path::steps;
 use crate::document::raw::{FieldValue, RawGroup};
 
 /// The blueprint fields of an SSH host, other than `address`.
-const SSH_KEYS: [&str; 6] = ["privateAddress", "nodeName", "port", "user", "key", "hostKey"];
+const SSH_KEYS: [&str; 7] = ["privateAddress", "publicAddress", "nodeName", "port", "user", "key", "hostKey"];
 const INVENTORY_KEYS: [&str; 2] = ["name", "settings"];
 const KINDS_HINT: &str =
     "an SSH host has an `address`, and may have a `nodeName`; an inventory host has a `name` and `settings`";

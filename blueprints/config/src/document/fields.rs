@@ -537,6 +537,13 @@ static MACHINE: Record = Record {
             example: "10.1.0.5",
         },
         Field {
+            key: "publicAddress",
+            shape: Shape::Text(StringFormat::Address),
+            presence: Presence::Optional("`address` if it is an IPv4 address, or else the node's address"),
+            description: "The IPv4 address at which the nodes of other sites reach a master with WireGuard. It may belong to a NAT.",
+            example: "203.0.113.5",
+        },
+        Field {
             key: "nodeName",
             shape: Shape::Text(StringFormat::NodeName),
             presence: Presence::Optional("the group's name and a number"),

@@ -438,6 +438,7 @@ fn read_machine(machine: View<'_>) -> Option<ExistingMachine> {
     Some(ExistingMachine {
         address: machine.owned("address")?,
         private_address: machine.read("privateAddress", |text| text.parse().ok()),
+        public_address: machine.read("publicAddress", |text| text.parse().ok()),
         port: machine.number("port").and_then(|port| u16::try_from(port).ok()),
         user: machine.owned("user"),
         key: machine.owned("key"),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::ComponentName;
 use castrum_model::settings::Settings;
+use castrum_model::wireguard;
 use serde_json::Value;
 
 use super::{Component, Stack};
@@ -16,9 +17,12 @@ impl Stack {
     pub fn without_disabled(mut self, config: &StackConfig) -> Self {
         let is_disabled = |name: &ComponentName, component: &Component| {
             let Some((owner, setting)) = component.enabling_setting(name) else { return false };
-            let is_negated =
-                component.enabled_by.as_ref().is_some_and(|reference| reference.starts_with('!'));
-            self.settings(owner, config).get(setting).is_some_and(is_off) != is_negated
+            let reference = component.enabled_by.as_deref().unwrap_or_default();
+            let disables = |value: &Value| match reference.split_once('=') {
+                Some((_, required)) => value != required,
+                None => is_off(value),
+            };
+            self.settings(owner, config).get(setting).is_some_and(disables) != reference.starts_with('!')
         };
         let disabled = self.components.iter().filter(|(name, component)| is_disabled(name, component));
         for name in disabled.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
@@ -29,6 +33,11 @@ impl Stack {
             component.requires.retain(|name| !self.disabled.contains_key(name));
         }
         self
+    }
+
+    /// Whether WireGuard carries the traffic between nodes.
+    pub fn has_wireguard(&self) -> bool {
+        self.kubernetes && self.components.contains_key(wireguard::COMPONENT)
     }
 
     /// All components, including the disabled ones.
@@ -57,6 +66,7 @@ impl Component {
     pub(crate) fn enabling_setting<'a>(&'a self, own_name: &'a ComponentName) -> Option<(&'a str, &'a str)> {
         let reference = self.enabled_by.as_deref()?;
         let reference = reference.strip_prefix('!').unwrap_or(reference);
+        let reference = reference.split_once('=').map_or(reference, |(setting, _)| setting);
         Some(reference.split_once('.').unwrap_or((own_name.as_str(), reference)))
     }
 }

@@ -232,7 +232,10 @@ impl ComponentComparison<'_> {
             [format!("settings.{setting}"), format!("components.{}.settings.{setting}", self.name)];
         let reads = |read: &Variables| variables.iter().any(|variable| read.contains(variable));
         let (mut class, mut reason) = self.variable_impact(reads);
+        // The rule of the setting that enables the component is about enabling and disabling it.
+        let is_switch = self.component.enabled_by.as_deref() == Some(setting);
         let rule = self.component.changes.settings.get(setting);
+        let rule = rule.filter(|rule| !is_switch || rule.class != Some(ChangeClass::Forbidden));
         if let Some(rule) = rule {
             class = rule.class.unwrap_or(class);
             reason.clone_from(&rule.reason);

@@ -3,13 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::firewall;
+use castrum_config::render::Renderer;
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
+use castrum_model::wireguard::COMPONENT as WIREGUARD;
 
 use super::members;
 use super::nodes::{self, NodeState, NodeStates, ReachableNode};
 use super::restores::RestoreProgress;
 use crate::draft::Draft;
 use crate::plan::{DependencyHealth, WaitReason};
+use crate::wireguard;
 
 /// Whether missing blobs can still be uploaded to the artifact store in this run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,29 +157,34 @@ pub(crate) fn dependency_wait_reason(
         }
     }
 
-    let component = awaited_firewall(draft, live.node_state, name)?.clone();
+    let component = awaited_protection(draft, live.node_state, name)?.clone();
     Some(WaitReason::LocalDependency { component, node: live.name.clone() })
 }
 
-/// The firewall, if `name` must wait for it to become healthy on a new node.
+/// The firewall or the tunnel, if `name` must wait for it to become healthy on a new node.
 ///
-/// With `requires`, each change of the firewall would count as an interruption of etcd and the kubelet. A node that already
-/// listens does not wait, because its running components may require a new one in the upgrade that adds the firewall.
-pub(crate) fn awaited_firewall<'a>(
+/// With `requires`, each change of these would count as an interruption of etcd and the kubelet. A node that already runs such a
+/// component does not wait, because that one may require a new one in the upgrade that adds the firewall.
+pub(crate) fn awaited_protection<'a>(
     draft: &Draft<'a>,
     node_state: &NodeState<'_>,
     name: &ComponentName,
 ) -> Option<&'a ComponentName> {
     let desired = draft.desired;
-    if !desired.renderer.needs_firewall(name) {
-        return None;
-    }
-
+    let renderer = &*desired.renderer;
     let components = desired.components(node_state.node.kind());
-    let firewall = components.iter().find(|other| other.as_str() == firewall::COMPONENT)?;
-    let listens = |other: &ComponentName| {
-        desired.renderer.needs_firewall(other) && nodes::is_enabled(node_state, other)
+    let awaited = |protection: &str, is_needed_by: fn(&Renderer, &ComponentName) -> bool| {
+        if !is_needed_by(renderer, name) {
+            return None;
+        }
+
+        let protection = components.iter().find(|other| other.as_str() == protection)?;
+        let is_held = protection.as_str() == WIREGUARD && wireguard::holds_new_nodes(desired, draft.observed);
+        let is_ready = members::is_healthy(node_state.heartbeat, protection) && !is_held;
+        let runs_already = |other| is_needed_by(renderer, other) && nodes::is_enabled(node_state, other);
+        (!is_ready && !components.iter().any(runs_already)).then_some(protection)
     };
-    let may_start = members::is_healthy(node_state.heartbeat, firewall) || components.iter().any(listens);
-    (!may_start).then_some(firewall)
+
+    awaited(WIREGUARD, Renderer::needs_wireguard)
+        .or_else(|| awaited(firewall::COMPONENT, Renderer::needs_firewall))
 }

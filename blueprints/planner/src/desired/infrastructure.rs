@@ -9,7 +9,7 @@ use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::open_port::PortSource;
 use castrum_config::stack::{Component, PortScope, ServicePort, Stack};
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
+use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol, parse_cidr};
 use castrum_model::resource::{
     Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSpec, ListedHost, LoadBalancerSpec,
     MachineSpec, NetworkSpec, PortHealthCheck, ResourceSpec, TrafficSource, VolumeSpec,
@@ -61,7 +61,8 @@ impl<'a> Infrastructure<'a> {
     }
 
     fn check_node_ranges(&self) -> Result<(), ResolveError> {
-        if !self.supports(ResourceKind::Firewall) || !self.has_nodes(self.site) {
+        if !self.supports(ResourceKind::Firewall) || !self.has_nodes(self.site) || self.stack.has_wireguard()
+        {
             return Ok(());
         }
         match self.other_sites().find(|(name, other)| other.node_ranges.is_empty() && self.has_nodes(name)) {
@@ -86,7 +87,24 @@ impl<'a> Infrastructure<'a> {
 
     /// The sources that match the nodes of other sites. A site without groups counts, because nodes may be moving out of it.
     fn remote_nodes(&self) -> impl Iterator<Item = TrafficSource> {
-        self.other_sites().flat_map(|(_, site)| cidr_sources(site))
+        self.other_sites().flat_map(|(_, site)| self.cidr_sources(site))
+    }
+
+    /// The sources that match the nodes of another site. With WireGuard, only private ranges stay open, for a cluster on routed
+    /// networks that has yet to switch.
+    fn cidr_sources(&self, site: &Site) -> Vec<TrafficSource> {
+        let is_private = |range: &str| parse_cidr(range).is_some_and(|range| range.addr().is_private());
+        let ranges = site.node_ranges.iter().filter(|range| !self.stack.has_wireguard() || is_private(range));
+        ranges.cloned().map(TrafficSource::Cidr).collect()
+    }
+
+    /// The sources of the connections to `groups` that stay outside the tunnel. An agent of another site may have any address.
+    fn underlay_sources(&self, groups: &[&Group]) -> Vec<TrafficSource> {
+        let admits_other_sites = self.stack.has_wireguard()
+            && groups.iter().any(|group| group.role == Role::Master)
+            && self.other_sites().any(|(name, _)| self.has_nodes(name));
+        let anywhere = admits_other_sites.then_some(TrafficSource::Anywhere);
+        self.remote_nodes().chain([TrafficSource::Nodes]).chain(anywhere).collect()
     }
 
     /// The sources that match all masters.
@@ -95,7 +113,7 @@ impl<'a> Infrastructure<'a> {
         let has_masters =
             |site| self.blueprint.populated_groups(site).any(|group| group.role == Role::Master);
         let remote = self.other_sites().filter(|&(name, _)| has_masters(name));
-        let remote = remote.flat_map(|(_, site)| cidr_sources(site));
+        let remote = remote.flat_map(|(_, site)| self.cidr_sources(site));
         remote.chain(self.has_role(Role::Master).then_some(local)).collect()
     }
 
@@ -210,9 +228,10 @@ impl<'a> Infrastructure<'a> {
         };
         let nodes: Vec<_> = self.remote_nodes().chain([TrafficSource::Nodes]).collect();
         let masters = self.master_sources();
+        let underlay = self.underlay_sources(groups);
 
         allow(SSH.into(), &[TrafficSource::Admin]);
-        allow(AGENT.into(), &nodes);
+        allow(AGENT.into(), &underlay);
         for group in groups {
             match group.role {
                 Role::Master => allow(AGENT.into(), &[TrafficSource::Admin]),
@@ -231,6 +250,7 @@ impl<'a> Infrastructure<'a> {
                     PortScope::Node => {}
                     PortScope::Masters => allow(port.range(), &masters),
                     PortScope::Cluster => allow(port.range(), &nodes),
+                    PortScope::Underlay => allow(port.range(), &underlay),
                     PortScope::Outside if is_public => allow(port.range(), &[TrafficSource::Anywhere]),
                     PortScope::Outside => allow(port.range(), &[TrafficSource::Admin]),
                 }
@@ -415,8 +435,4 @@ fn resource_name(image: &ImageSpec) -> String {
 /// The name of the image resource for the file with this digest.
 pub(crate) fn image_name(sha256: &Digest) -> String {
     format!("sha256-{}", sha256.short())
-}
-
-fn cidr_sources(site: &Site) -> impl Iterator<Item = TrafficSource> {
-    site.node_ranges.iter().cloned().map(TrafficSource::Cidr)
 }

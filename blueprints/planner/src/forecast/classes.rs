@@ -85,7 +85,11 @@ impl NewAgents {
 /// Whether the forecast converges without a failure, and changes or removes nothing that runs.
 pub(super) fn only_adds(forecast: &Forecast) -> bool {
     let adds = |action: &Action, reason: &StepReason| match action {
-        Action::Ensure(_) | Action::Enroll { .. } | Action::Upload { .. } | Action::SetMembers { .. } => true,
+        Action::Ensure(_)
+        | Action::Enroll { .. }
+        | Action::Upload { .. }
+        | Action::SetMembers { .. }
+        | Action::SetPeers { .. } => true,
         Action::Publish { .. } => matches!(
             reason,
             StepReason::ComponentsStarted

@@ -230,6 +230,7 @@ impl<'a> Analysis<'a> {
             NodeProblem::RolledBack { .. } | NodeProblem::ManifestPending => {
                 format!("castrum run waits {name}")
             }
+            NodeProblem::BrokenPath(_) => "castrum get firewall".to_owned(),
             NodeProblem::Condition { .. } | NodeProblem::NotRegistered => {
                 format!("castrum node logs {name} kubelet")
             }

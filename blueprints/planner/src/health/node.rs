@@ -15,6 +15,7 @@ use serde::Serialize;
 use crate::cluster::nodes::failed_agent_update;
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{Heartbeat, Observed, ObservedNode};
+use crate::wireguard::paths::{self, Diagnosis};
 
 /// The health of one declared node.
 #[derive(Debug, Clone)]
@@ -144,6 +145,8 @@ pub enum NodeProblem {
         reason: String,
     },
     ManifestPending,
+    /// The network between this node and a running peer loses the packets of the tunnel.
+    BrokenPath(Diagnosis),
     NotRegistered,
     /// A condition of the Node object, such as `NotReady`.
     Condition {
@@ -186,6 +189,7 @@ impl fmt::Display for NodeProblem {
             }
             Self::RolledBack { reason } => write!(f, "it rolled back its update: {reason}"),
             Self::ManifestPending => f.write_str("it has not applied its latest manifest"),
+            Self::BrokenPath(path) => path.fmt(f),
             Self::NotRegistered => f.write_str("Kubernetes has no Node object for it"),
             Self::Condition { condition, message } => write!(f, "its Node reports {condition}: {message}"),
         }
@@ -247,6 +251,8 @@ pub(super) fn of_all(
             && !health.is_down()
         {
             health.problems.extend(agent_problems(desired, &observed.nodes[name], heartbeat));
+            let broken = paths::of_node(desired, observed, name).into_iter().filter(Diagnosis::is_broken);
+            health.problems.extend(broken.map(NodeProblem::BrokenPath));
             health.components = component_problems(desired, node, heartbeat);
         }
         (name.clone(), health)

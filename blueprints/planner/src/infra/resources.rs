@@ -153,7 +153,14 @@ fn are_masters_known(draft: &Draft<'_>) -> bool {
             return false;
         }
     }
-    masters.iter().all(|(_, node)| observed.machine(&node.machine).is_some_and(|m| m.address.is_some()))
+
+    // The nodes of other sites need a master's public address, which a cloud attaches last.
+    let needs_endpoints = desired.renderer.has_wireguard() && desired.has_several_sites();
+    masters.iter().all(|(_, node)| {
+        let is_ready = observed.resources.get(&node.machine).is_some_and(|resource| resource.ready);
+        let has_address = observed.machine(&node.machine).is_some_and(|machine| machine.address.is_some());
+        has_address && (is_ready || !needs_endpoints || desired.is_existing_host(node))
+    })
 }
 
 fn plan_machine(

@@ -6,6 +6,7 @@ use castrum_model::availability::PinnedAvailability;
 use castrum_model::manifest::Blob;
 use castrum_model::membership::{MemberList, MemberLists, pin_member_list};
 use castrum_model::names::{ComponentName, NodeName, Role, SiteName, Timestamp};
+use castrum_model::wireguard::PeerList;
 use serde::{Deserialize, Serialize};
 
 use super::{AppliedConfig, AppliedConfigs, IrreversibleChanges, MachineConfigs, NodeLifecycle};
@@ -31,6 +32,8 @@ pub struct ClusterState {
     backup_epoch: Option<u64>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_api_open: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wireguard: Option<PeerList>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     abandoned_sites: BTreeSet<SiteName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -96,6 +99,9 @@ pub enum StateChange {
     RaiseBackupEpoch(u64),
     /// Records the result of [`crate::firewall::is_api_open`].
     SetApiOpen(bool),
+    /// Records the WireGuard peers, unless another run has recorded a later list. A list without nodes ends a switch that had not
+    /// taken effect.
+    SetPeers(PeerList),
     /// Records that the operator wants a node cordoned or drained.
     Cordon {
         node: NodeName,
@@ -178,6 +184,11 @@ impl ClusterState {
 
     pub(crate) fn is_api_open(&self) -> bool {
         self.is_api_open
+    }
+
+    /// The WireGuard peers. They are recorded so that a node which is off keeps its key.
+    pub fn wireguard(&self) -> Option<&PeerList> {
+        self.wireguard.as_ref()
     }
 
     /// Grows with each restore of a component. Masters with a lower epoch than the backup bucket's cannot change it.
@@ -281,6 +292,11 @@ impl ClusterState {
                 self.abandoned_sites.extend(abandoned);
             }
             StateChange::SetApiOpen(is_open) => self.is_api_open = is_open,
+            StateChange::SetPeers(list) => {
+                if self.wireguard.as_ref().is_none_or(|recorded| recorded.serial < list.serial) {
+                    self.wireguard = (list.is_active || !list.nodes.is_empty()).then_some(list);
+                }
+            }
             StateChange::EndRebuild => self.rebuild = None,
             StateChange::RaiseBackupEpoch(epoch) => {
                 if epoch > self.backup_epoch() {

@@ -10,6 +10,7 @@ use castrum_model::manifest::{Blob, Manifest};
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
 use castrum_model::resource::ResourceSpec;
+use castrum_model::wireguard::PeerList;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +51,8 @@ pub enum Action {
     Upload { node: NodeName, blobs: Vec<Blob> },
     /// Record a component's member list and its pending member operation.
     SetMembers { component: ComponentName, member_list: MemberList },
+    /// Record the WireGuard peers, in place of the list with the serial `previous`.
+    SetPeers { previous: u64, list: PeerList },
     /// End a restore that every node has applied.
     EndRestore { component: ComponentName, id: String },
     /// Issue a new certificate for a node's key and cluster address. The node receives it with its next manifest.
@@ -71,6 +74,7 @@ impl Action {
             Self::SetMembers { component, member_list } => {
                 StateChange::SetMembers { component: component.clone(), members: member_list.clone() }
             }
+            Self::SetPeers { list, .. } => StateChange::SetPeers(list.clone()),
             Self::EndRestore { component, id } => {
                 StateChange::EndRestore { component: component.clone(), id: id.clone() }
             }
@@ -91,6 +95,7 @@ impl Action {
             Self::SetMembers { component, member_list } => {
                 StepId::SetMembers { component: component.clone(), serial: member_list.serial }
             }
+            Self::SetPeers { previous, .. } => StepId::SetPeers { previous: *previous },
             Self::EndRestore { component, .. } => StepId::EndRestore { component: component.clone() },
             Self::Renew { node, .. } => StepId::Renew { node: node.clone() },
             Self::AdvanceKeyRotation { from } => StepId::AdvanceKeyRotation { from: *from },
@@ -154,6 +159,10 @@ pub enum StepReason {
     Renewal { cause: Renewal },
     NewKeysTrusted,
     CertificatesReissued,
+
+    // WireGuard.
+    PeersChanged,
+    TunnelTested,
 
     // Restores.
     RestoreComplete,
@@ -227,6 +236,8 @@ impl fmt::Display for StepReason {
             Self::CertificatesReissued => {
                 "every node has a certificate from the new CA, so the old CA is no longer trusted"
             }
+            Self::PeersChanged => "the nodes, their addresses or their keys have changed",
+            Self::TunnelTested => "the tunnel works on every node, so all traffic moves into it",
             Self::RestoreComplete => "every node has restored the backup",
             Self::InitialMembers => "all masters are initial members",
             Self::MemberChangeRequested { executor, change, node } => {

@@ -17,6 +17,7 @@ use castrum_model::manifest::{
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::resource::CloudInstance;
+use castrum_model::wireguard::ListedNode;
 
 use crate::cluster::members;
 use crate::cluster::nodes::{NodeState, NodeStates};
@@ -48,7 +49,7 @@ pub(crate) struct RenderCache {
     is_disabled: bool,
     sampling: Arc<Sampling>,
     cache_key: Option<CacheKey>,
-    masters: Vec<Peer>,
+    masters: Vec<Master>,
     machines: Vec<MachineFacts>,
     peers: Peers,
     member_lists: MemberLists,
@@ -56,6 +57,29 @@ pub(crate) struct RenderCache {
     /// The versions that components keep instead of their pinned ones.
     held_versions: BTreeMap<ComponentName, ComponentVersion>,
     nodes: BTreeMap<NodeName, CachedNode>,
+}
+
+/// A master's address in the cluster, and its site and endpoint if it is a WireGuard peer.
+#[derive(Debug, PartialEq)]
+struct Master {
+    peer: Peer,
+    listed: Option<ListedNode>,
+}
+
+impl Master {
+    fn of(node: &NodeContext<'_>, peers: &Peers) -> Self {
+        let listed = peers.wireguard.as_ref().and_then(|list| list.nodes.get(node.name));
+        // No manifest depends on the key.
+        let listed = listed.map(|listed| ListedNode { key: None, ..listed.clone() });
+        Self { peer: Peer::new(node.name.clone(), node.address), listed }
+    }
+
+    fn seen_from(&self, site: &str) -> Peer {
+        match &self.listed {
+            Some(listed) if listed.site.as_str() != site => listed.peer_from(site, &self.peer.name),
+            _ => self.peer.clone(),
+        }
+    }
 }
 
 /// The new nodes that a preview does not render exactly.
@@ -128,8 +152,7 @@ impl RenderCache {
         restores: &RestoreProgress,
     ) {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
-        let masters: Vec<_> =
-            masters.map(|node| Peer { name: node.name.clone(), address: node.address }).collect();
+        let masters: Vec<_> = masters.map(|node| Master::of(node, peers)).collect();
         let same = |(renderer, known): &CacheKey| {
             Arc::ptr_eq(renderer, &desired.renderer)
                 && (Arc::ptr_eq(known, &desired.nodes) || *known == desired.nodes)
@@ -250,7 +273,7 @@ impl RenderCache {
 impl RenderedNode {
     fn new(
         desired: &Desired,
-        masters: &[Peer],
+        masters: &[Master],
         node: &NodeContext<'_>,
         mut components: Vec<Rendered>,
         node_fields: NodeFields,
@@ -280,7 +303,7 @@ impl RenderedNode {
             content: Digest::of(b""),
             agent: agent.clone(),
             other_agents,
-            masters: masters.to_vec(),
+            masters: masters.iter().map(|master| master.seen_from(node.site)).collect(),
             preflight: desired.preflight.get(&(node.kind(), node.architecture)).cloned(),
             failed_peers: node_fields.excused,
             certificate_lifetime: desired.certificate_lifetime,

@@ -26,7 +26,7 @@ use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::safety::preflight;
 use crate::safety::progress::ProgressAnalysis;
-use crate::{firewall, membership, restore};
+use crate::{firewall, membership, restore, wireguard};
 use components::{await_health, enabled_components};
 use manifests::{NodeFields, RenderCache, RenderedNode, context};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
@@ -115,6 +115,7 @@ pub(crate) fn plan<'a>(
         }
     }
 
+    wireguard::plan(draft, node_states, &updates);
     keys::advance_rotation(draft, node_states, &progress, &updates);
     Ok(())
 }

@@ -16,7 +16,7 @@ use crate::cluster::nodes::{
     NodeState, NodeStates, active_rollback, all_healthy, failed_agent_update, has_publish_failed, is_enabled,
     is_uncordoning, ready_timeout_seconds, waiting_since,
 };
-use crate::cluster::readiness::{ClusterReadiness, awaited_firewall};
+use crate::cluster::readiness::{ClusterReadiness, awaited_protection};
 use crate::draft::Draft;
 
 /// The nodes and components that cannot become ready in this run. Usually there are none.
@@ -107,9 +107,9 @@ impl<'a> ProgressAnalysis<'a> {
             return true;
         }
 
-        // The firewall may be in a later wave, which has not been analyzed yet.
-        if let Some(firewall) = awaited_firewall(draft, node_state, name)
-            && (readiness.uploads_stalled || self.is_stuck(node) || is_overdue(draft, node_state, firewall))
+        // The firewall or the tunnel may be in a later wave, which has not been analyzed yet.
+        if let Some(protection) = awaited_protection(draft, node_state, name)
+            && (readiness.uploads_stalled || self.is_stuck(node) || is_overdue(draft, node_state, protection))
         {
             return true;
         }

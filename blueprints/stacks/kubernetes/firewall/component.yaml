@@ -33,7 +33,7 @@ config:
   stop.sh: firewall/stop.sh.hbs
 liveConfig:
   chains.nft: firewall/chains.nft.hbs
-  masters: network-policy/masters.hbs
+  masters: peer-server/masters.hbs
 unit: firewall/unit.service.hbs
 checks:
   - name: programmed

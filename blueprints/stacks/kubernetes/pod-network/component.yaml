@@ -1,5 +1,5 @@
 category: networking
-description: Connects the pods of all nodes, with the CNI plugins `ptp` and `host-local` over VXLAN.
+description: Connects the pods of all nodes, with the CNI plugins `ptp` and `host-local` over VXLAN or WireGuard.
 roles: [master, agent, public-agent]
 requires: [api-proxy, castrum-kube, kube-apiserver, netfilter]
 enabledBy: backend
@@ -20,8 +20,8 @@ requirements:
       hint: move the files out of `/etc/cni/net.d`, or set `stack.settings.pod-network.backend` to `none` to keep that network
 settings:
   backend:
-    description: "`vxlan`, or `none` to install a network provider such as Cilium or Calico yourself."
-    schema: {enum: [vxlan, none]}
+    description: "`vxlan`; `wireguard`, which encrypts all traffic between nodes; or `none` to install a network provider such as Cilium or Calico yourself."
+    schema: {enum: [vxlan, wireguard, none]}
     default: vxlan
   podCidr:
     description: The range of pod addresses. Each node gets a /24 from it.

@@ -253,6 +253,7 @@ enum LineKind {
     Readmit,
     Upload(String),
     Members(String),
+    Peers,
     EndRestore,
     Renew,
     RotateKeys(RotationStage),
@@ -339,6 +340,13 @@ fn describe(step: &Step, tracker: &mut Tracker<'_>) -> (char, LineKind, String) 
             );
             ('~', LineKind::Members(summary), component.to_string())
         }
+        Action::SetPeers { list, .. } => {
+            let what = match step.reason {
+                StepReason::TunnelTested => "move all traffic between nodes into WireGuard".to_owned(),
+                _ => format!("WireGuard peers: {}", counted(list.nodes.len(), "node")),
+            };
+            ('~', LineKind::Peers, what)
+        }
         Action::EndRestore { component, .. } => ('~', LineKind::EndRestore, component.to_string()),
         Action::Renew { node, .. } => ('~', LineKind::Renew, node.to_string()),
         Action::AdvanceKeyRotation { from } => ('~', LineKind::RotateKeys(*from), "the keys".to_owned()),
@@ -410,6 +418,7 @@ impl Line {
             LineKind::Readmit => format!("new keys on {nodes}"),
             LineKind::Upload(load) => format!("upload to {names}: {load}"),
             LineKind::Members(summary) => format!("members of {names}: {summary}"),
+            LineKind::Peers => names,
             LineKind::EndRestore => format!("end the restore of {names}"),
             LineKind::Renew => format!("renew the certificate of {nodes}"),
             LineKind::RotateKeys(RotationStage::Overlap) => "switch signing to the new keys".to_owned(),
@@ -564,6 +573,9 @@ fn step_json<'a>(step: &'a Step, tracker: &mut Tracker<'_>) -> json::Step<'a> {
         Action::AdvanceKeyRotation { from } => json::StepDetail::RotateKeys { from: *from },
         Action::SetMembers { component, member_list } => {
             json::StepDetail::SetMembers { component, member_list }
+        }
+        Action::SetPeers { list, .. } => {
+            json::StepDetail::SetPeers { nodes: list.nodes.len(), active: list.is_active }
         }
         Action::EndRestore { component, id } => json::StepDetail::EndRestore { component, restore: id },
         Action::EndReplacement { node } => json::StepDetail::EndReplacement { node },

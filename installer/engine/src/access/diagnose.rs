@@ -320,7 +320,7 @@ mod tests {
 
     fn interpret(facts: &str, is_reporting: bool, is_expired: bool) -> Vec<Diagnosis> {
         let address = "192.0.2.1".parse().unwrap();
-        let peer = Peer { name: "agents-1".parse().unwrap(), address };
+        let peer = Peer::new("agents-1".parse().unwrap(), address);
         let endpoint =
             NodeEndpoint { peer, role: Role::Agent, site: "here".parse().unwrap(), address, existing: None };
         Suspect { endpoint, address, is_reporting }.interpret(facts, is_expired, Timestamp(1_000_000))

@@ -8,6 +8,7 @@ use castrum_planner::change::update_replacement_marks;
 use castrum_planner::desired::Desired;
 use castrum_planner::firewall::revoked_admin_access;
 use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::wireguard;
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
 use castrum_software::security;
@@ -107,6 +108,7 @@ pub(crate) async fn prepare<'a>(
     if intent.goal.requires_health() {
         report.notes.extend(new_terms(context, &preview));
         report.notes.extend(newly_closed_ports(context, &preview.desired, record.as_ref()));
+        report.notes.extend(wireguard::plan_notes(&preview.desired));
     }
     if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
         for refusal in find_refusals(context, &preview).await {

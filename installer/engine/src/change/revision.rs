@@ -215,6 +215,7 @@ async fn plan(
     let mut report = preview.plan(platform, &context.document, existing)?;
     report.notes.extend(new_terms(context, &preview));
     report.notes.extend(newly_closed_ports(context, &preview.desired, existing));
+    report.notes.extend(castrum_planner::wireguard::plan_notes(&preview.desired));
 
     let none = AssumedReleases::default();
     let assumed = applied.map_or(&none, |applied| &applied.releases);

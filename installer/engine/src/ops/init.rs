@@ -49,6 +49,7 @@ pub async fn blueprint_for_hosts(
             port,
             user,
             private_address: None,
+            public_address: None,
             key: None,
             host_key: None,
             node_name: None,
@@ -73,6 +74,7 @@ pub async fn check_new_blueprint(path: &Path, text: &str, notifier: &dyn Notifie
 
 fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> Result<String, Error> {
     let private = private_addresses(&hosts).unwrap_or_default();
+    let needs_wireguard = stack.kubernetes && hosts.len() > 1 && private.is_empty();
     for (host, address) in hosts.iter_mut().zip(private) {
         host.machine.private_address = Some(IpAddr::V4(address)).filter(|ip| host.own_address != Some(*ip));
     }
@@ -96,7 +98,11 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
 
     let draft =
         check(&document::read("the new blueprint", lines.join("\n").as_bytes())).map_err(Error::invalid)?;
-    let settings = range_settings(&container_ranges(&draft.blueprint, stack), &hosts);
+    let mut settings = range_settings(&container_ranges(&draft.blueprint, stack), &hosts);
+    if needs_wireguard {
+        settings.entry("pod-network".to_owned()).or_default().push("backend: wireguard".to_owned());
+    }
+
     let mut choice = Vec::new();
     // The stack's default version is built only for the default architecture.
     if hosts.iter().any(|host| !host.architecture.is_default()) {
@@ -105,7 +111,9 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
         );
     }
     if !settings.is_empty() {
-        choice.push(format!("settings:\n    {}", settings.join("\n    ")));
+        let mut entries =
+            settings.iter().map(|(component, values)| format!("{component}: {{ {} }}", values.join(", ")));
+        choice.push(format!("settings:\n    {}", entries.join("\n    ")));
     }
     if !choice.is_empty() {
         lines.push(format!("stack:\n  {}", choice.join("\n  ")));
@@ -185,20 +193,23 @@ fn scalar(text: &str) -> String {
     if is_word && !has_other_type { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 
-/// The entries of `stack.settings` that move container ranges away from the hosts' routes. If no spare range is free, the
+/// The entries of `stack.settings`, by component, that move container ranges away from the hosts' routes. If no spare range is free, the
 /// default stays, and preflight reports the overlap.
-fn range_settings(defaults: &[ContainerRange], hosts: &[SurveyedHost]) -> Vec<String> {
+fn range_settings(defaults: &[ContainerRange], hosts: &[SurveyedHost]) -> BTreeMap<String, Vec<String>> {
     let routes = || hosts.iter().flat_map(|host| host.routes.iter().copied());
     let mut used: Vec<_> = routes().chain(defaults.iter().map(|default| default.range)).collect();
 
-    let mut settings = Vec::new();
+    let mut settings: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for default in defaults.iter().filter(|default| routes().any(|route| overlap(route, default.range))) {
         let networks = SPARE_NETWORKS.into_iter().filter_map(parse_cidr);
         let mut spare =
             networks.filter_map(|network| network.subnets(default.range.prefix_len()).ok()).flatten();
         if let Some(free) = spare.find(|range| !used.iter().any(|other| overlap(*other, *range))) {
             used.push(free);
-            settings.push(format!("{}: {{ {}: {free} }}", default.component, default.setting));
+            settings
+                .entry(default.component.clone())
+                .or_default()
+                .push(format!("{}: {free}", default.setting));
         }
     }
     settings
@@ -219,6 +230,7 @@ mod tests {
                 address: format!("vps{number}.example.org"),
                 user: Some("root".to_owned()),
                 private_address: None,
+                public_address: None,
                 port: None,
                 key: None,
                 host_key: None,
@@ -263,6 +275,7 @@ groups:
             text.contains("agent, machines: [{ address: vps2.example.org, privateAddress: 10.0.0.2 }]"),
             "{text}"
         );
+        assert!(!text.contains("wireguard"), "{text}");
     }
 
     #[test]
@@ -272,7 +285,9 @@ groups:
         hosts[4].routes = vec!["172.16.0.0/12".parse().unwrap()];
 
         let text = valid_blueprint(hosts);
-        for part in ["agents-arm64:", "serviceCidr: 10.192.0.0/16", "podCidr: 10.196.0.0/14"] {
+        for part in
+            ["agents-arm64:", "serviceCidr: 10.192.0.0/16", "podCidr: 10.196.0.0/14, backend: wireguard"]
+        {
             assert!(text.contains(part), "{text}");
         }
         assert!(!text.contains("privateAddress"), "{text}");

@@ -163,7 +163,7 @@ impl Context {
         let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut problems);
         complete_node_ranges(&mut blueprint, &answers);
         // An invalid setting can be the reason why a site's addresses are unknown.
-        if problems.iter().all(|problem| problem.code.is_warning()) {
+        if problems.iter().all(|problem| problem.code.is_warning()) && !stack.has_wireguard() {
             problems.extend(check_node_ranges(&blueprint, &answers));
         }
 

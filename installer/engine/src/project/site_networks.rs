@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Problem};
 use castrum_config::settings::locate;
-use castrum_model::names::SiteName;
+use castrum_model::names::{Role, SiteName};
 use castrum_model::network::{Ipv4Net, Ipv4Subnets, parse_cidr};
 use castrum_model::resource::{ExistingMachine, ListedHost};
 use castrum_provider::Validation;
@@ -65,13 +65,20 @@ impl fmt::Display for AddressSpan<'_> {
 }
 
 /// Reports each site that the others cannot reach, and the first overlap of each pair of sites. Skips sites without nodes.
-pub(crate) fn check(blueprint: &Blueprint, answers: &BTreeMap<SiteName, Validation>) -> Vec<Problem> {
+/// With WireGuard, only the sites of the masters must be reachable.
+pub(crate) fn check(
+    blueprint: &Blueprint,
+    answers: &BTreeMap<SiteName, Validation>,
+    has_wireguard: bool,
+) -> Vec<Problem> {
     let populated = answers.iter().filter(|(site, _)| blueprint.populated_groups(site).next().is_some());
     let sites: Vec<_> =
         populated.map(|(site, answer)| (site, answer, spans(blueprint, site, answer))).collect();
     let mut problems = Vec::new();
     for (index, (site, answer, own)) in sites.iter().enumerate() {
+        let has_masters = blueprint.populated_groups(site).any(|group| group.role == Role::Master);
         if let Some(mut problem) = answer.isolated.clone()
+            && (has_masters || !has_wireguard)
             && let Some((other, ..)) = sites.iter().find(|(other, ..)| other != site)
         {
             problem.message = format!("site `{other}` cannot reach site `{site}`: {}", problem.message);
@@ -154,7 +161,8 @@ pub(crate) fn check_node_ranges(
                 "the firewalls of site `{other}` must allow the nodes of site `{site}`, but their addresses are unknown"
             ),
             hint: Some(format!(
-                "set the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{site}.nodeRanges`"
+                "set the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{site}.nodeRanges`; \
+                 for sites without routes to each other, set `stack.settings.pod-network.backend` to `wireguard`"
             )),
         })
     });
@@ -246,7 +254,7 @@ groups:
     fn problems(a: Value, b: Value, host: &str) -> Vec<String> {
         let (blueprint, answers) = cluster(a, b, "", &format!("{{ address: {host} }}"));
         let line = |problem: Problem| format!("{}: {}", problem.keys.join("."), problem.message);
-        check(&blueprint, &answers).into_iter().map(line).collect()
+        check(&blueprint, &answers, false).into_iter().map(line).collect()
     }
 
     fn bridge() -> Value {
@@ -301,7 +309,16 @@ groups:
         assert_eq!(problems(nat.clone(), json!({}), "host"), expected);
         let (mut blueprint, answers) = cluster(nat, json!({}), "", "{ address: host }");
         blueprint.groups.retain(|name, _| name.as_str() == "masters");
-        assert!(check(&blueprint, &answers).is_empty());
+        assert!(check(&blueprint, &answers, false).is_empty());
+    }
+
+    #[test]
+    fn wireguard_connects_an_isolated_site_unless_it_has_masters() {
+        let nat = json!({ "isolated": { "path": ["bridge"], "message": "NAT" } });
+        for (a, b, expected) in [(nat.clone(), json!({}), 1), (json!({}), nat, 0)] {
+            let (blueprint, answers) = cluster(a, b, "", "{ address: host }");
+            assert_eq!(check(&blueprint, &answers, true).len(), expected);
+        }
     }
 
     #[test]

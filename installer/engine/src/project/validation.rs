@@ -18,6 +18,7 @@ use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequ
 use castrum_state::keyring::Administrators;
 use serde_json::{Value, json};
 
+use super::endpoints;
 use super::problems::{below, problem_at};
 use super::settings_schema::SchemaChecker;
 use super::{providers, site_networks, stack_settings};
@@ -74,7 +75,8 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     }
 
     problems.extend(overlaps(blueprint, stack, &default_pools));
-    problems.extend(site_networks::check(blueprint, &answers));
+    problems.extend(site_networks::check(blueprint, &answers, stack.has_wireguard()));
+    problems.extend(endpoints::check(blueprint, &answers, stack.has_wireguard()));
     problems.extend(check_ingress_address(blueprint, stack, &answers));
     problems.extend(blueprint.groups.iter().filter_map(|(name, group)| check_open_ports(stack, name, group)));
     (problems, answers)

@@ -30,7 +30,7 @@ pub(crate) fn machine_endpoint(
     existing: Option<ExistingMachine>,
 ) -> Option<NodeEndpoint> {
     let machine = resource.machine.as_ref()?;
-    let peer = Peer { name: name.clone(), address: machine.address? };
+    let peer = Peer::new(name.clone(), machine.address?);
     let site = resource.path.site.clone();
     let address = machine.public_address.unwrap_or(peer.address);
     Some(NodeEndpoint { peer, role, site, address, existing })

@@ -15,6 +15,7 @@ use castrum_planner::event::EventKind;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::{DecommissionStage, Observed};
 use castrum_planner::plan::{Action, EnsureStep, Step, StepId};
+use castrum_planner::wireguard::master_peers;
 use castrum_provider::{
     Change, Enrollment, EnsureRequest, EnsureResponse, Failure, ObservedResource, Progress, Publication,
     RemoveOutcome, UserData,
@@ -25,7 +26,7 @@ use futures_util::future::BoxFuture;
 use super::endpoint::reach;
 use super::hook::removal_hook;
 use super::progress::reported;
-use super::project::{UserDataByNode, master_peers};
+use super::project::UserDataByNode;
 use super::rate_limit::{LaneKey, RateLimiter};
 use super::{Engine, Run};
 
@@ -152,7 +153,10 @@ pub(super) fn jobs<'e>(
                 )
             }
             Action::Upload { node, blobs } => timed(upload(engine, id.clone(), node, blobs)),
-            Action::SetMembers { .. } | Action::EndRestore { .. } | Action::EndReplacement { .. } => {
+            Action::SetMembers { .. }
+            | Action::SetPeers { .. }
+            | Action::EndRestore { .. }
+            | Action::EndReplacement { .. } => {
                 let change = action.state_change().expect("these actions change the state");
                 timed(record(engine, change))
             }
@@ -304,7 +308,8 @@ fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result
         let message = format!("the machine of {name} has no address");
         return Err(Failure::not_ready(message));
     };
-    Ok(Enrollment { endpoint, masters: master_peers(desired, observed), agent: desired.agent(name).clone() })
+    let masters = master_peers(desired, observed, &endpoint.site);
+    Ok(Enrollment { endpoint, masters, agent: desired.agent(name).clone() })
 }
 
 async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -> Result<Effect, Failure> {
@@ -338,6 +343,11 @@ async fn record(engine: &Engine, change: StateChange) -> Result<Effect, Failure>
                 None if members.members.len() == 1 => "1 member".to_owned(),
                 None => format!("{} members", members.members.len()),
             }
+        }
+        StateChange::SetPeers(list) => {
+            let keys = list.nodes.values().filter(|node| node.key.is_some()).count();
+            let stage = if list.is_active { "" } else { ", not in use yet" };
+            format!("{keys} of {} keys{stage}", list.nodes.len())
         }
         StateChange::EndRestore { .. } => "restore complete".to_owned(),
         StateChange::ClearLifecycle(_) => "ready for the new machine".to_owned(),

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_config::user_data::{BootDisk, disks};
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
-use castrum_model::manifest::Peer;
 use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::resource::{ObservedResource, ResourceSpec};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Step};
+use castrum_planner::wireguard::master_peers;
 use castrum_provider::{Failure, Fleet, UserData};
 use castrum_state::keyring::trust::Trust;
 use castrum_state::store::Project;
@@ -66,14 +66,14 @@ impl ProjectPort for TrustedProject {
         let names: Vec<NodeName> = creates.keys().cloned().collect();
         let offered = self.trust.offer(&names).map_err(|error| denied(&error))?;
 
-        let masters = master_peers(desired, observed);
         let of_masters = agent(desired, observed);
         let user_data = offered.iter().map(|(node, (token, enrollment))| {
             let DesiredNode { role, architecture, .. } = desired.nodes[node];
             let agent =
                 if architecture == desired.architecture { of_masters } else { &desired.agent(node).digest };
             let config = creates[node].then(|| {
-                self.trust.boot_config(&desired.cluster, node, role, enrollment, masters.clone(), agent)
+                let masters = master_peers(desired, observed, &desired.nodes[node].next_site);
+                self.trust.boot_config(&desired.cluster, node, role, enrollment, masters, agent)
             });
             let disks = disks_of(node, desired, observed);
             let extra = desired.cloud_init.get(&desired.nodes[node].group);
@@ -116,15 +116,6 @@ fn disks_of(node: &NodeName, desired: &Desired, observed: &Observed) -> Vec<Boot
 /// joined.
 fn is_lost(resource: Option<&ObservedResource>) -> bool {
     resource.is_some_and(|resource| !resource.ready && resource.spec.is_none())
-}
-
-/// The declared masters that have an address.
-pub(super) fn master_peers(desired: &Desired, observed: &Observed) -> Vec<Peer> {
-    let address = |path| observed.machine(path)?.address;
-    desired
-        .masters()
-        .filter_map(|(name, node)| Some(Peer { name: name.clone(), address: address(&node.machine)? }))
-        .collect()
 }
 
 /// Chooses the node agent binary for a new machine. Before it joins, a machine can download only the binary

@@ -105,7 +105,7 @@ fn content_digest_ignores_only_generation_bake_policy_and_prefetch() {
     let same = content(&|_| {});
     assert_eq!(content(&|manifest| manifest.generation = 8), same);
     assert_eq!(manifest().with_digest().with_digest().content, same, "computing the digest is idempotent");
-    let peer = Peer { name: "masters-2".parse().expect("a name"), address: [10, 0, 0, 2].into() };
+    let peer = Peer::new("masters-2".parse().expect("a name"), [10, 0, 0, 2].into());
     assert_ne!(content(&|manifest| manifest.masters.push(peer.clone())), same);
     assert_ne!(content(&|manifest| manifest.components.clear()), same);
     let policy = castrum_model::manifest::BakePolicy::default();

@@ -9,7 +9,7 @@ const LIFETIME: u64 = 480;
 const YEAR: u64 = 365 * 86_400;
 
 fn manifest_of(node: &str, lifetime: u64) -> Manifest {
-    let peer = |name: &str| Peer { name: name.parse().unwrap(), address: [10, 0, 0, 1].into() };
+    let peer = |name: &str| Peer::new(name.parse().unwrap(), [10, 0, 0, 1].into());
     Manifest {
         node: node.parse().unwrap(),
         masters: ["m-1", "m-2", "m-3"].map(peer).into(),

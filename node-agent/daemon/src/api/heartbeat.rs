@@ -45,7 +45,7 @@ pub async fn wait_until_serving(ctx: &Context) {
     for delay in BACKOFF.build() {
         let attempt = async {
             let address = ctx.identity.address().map_err(|error| chain(&error))?;
-            let this_node = Peer { name: ctx.identity.node.clone(), address };
+            let this_node = Peer::new(ctx.identity.node.clone(), address);
             let response =
                 connection.call(&ctx.cluster.client, &this_node, Call::get(&path, CALL_TIMEOUT)).await;
             response.map_err(|error| chain(&error))
@@ -77,7 +77,8 @@ async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut wa
         for _ in 0..ctx.cluster.masters.all().len().max(1) {
             let master = ctx.cluster.masters.wait_for_master().await;
             let current = timestamped_status(status);
-            let call = Call::with_body(Method::PUT, "/v1/status", &current, CALL_TIMEOUT);
+            let path = if master.is_remote { "/v1/status?remote=true" } else { "/v1/status" };
+            let call = Call::with_body(Method::PUT, path, &current, CALL_TIMEOUT);
             let response = connection.call(&ctx.cluster.client, &master, call).await;
             let result = response.and_then(|response| client::check_status(master.name.as_str(), &response));
             let Err(error) = result else {

@@ -202,7 +202,19 @@ async fn decommission(State(ctx): Ctx, Path(node): Path<NodeName>, body: Body) -
     ctx.peers.decommission(node, step).await.map(Json).map_err(ErrorResponse::unavailable)
 }
 
-async fn status(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<NoContent> {
+#[derive(Deserialize)]
+struct StatusQuery {
+    /// Whether the caller is in another site, so that its source address may be that of a NAT.
+    #[serde(default)]
+    remote: bool,
+}
+
+async fn status(
+    State(ctx): Ctx,
+    Extension(caller): CallerExt,
+    Query(query): Query<StatusQuery>,
+    body: Body,
+) -> Result<NoContent> {
     let relay = relay(&ctx)?;
     let json = body::read(&ctx, body, ctx.limits.status_body).await?;
     let status = parse_relayed_status(&json).map_err(|error| body::malformed(&error))?;
@@ -210,8 +222,10 @@ async fn status(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Re
     if status.cluster != ctx.identity.cluster {
         return Err(ErrorResponse::new(StatusCode::CONFLICT, "the status is from another cluster"));
     }
+
+    let from = (!query.remote).then_some(caller.from);
     // The relay keeps the JSON, so copy it into a buffer without spare capacity.
-    let stored = relay.record_status(&status, Bytes::copy_from_slice(&json), Some(caller.from));
+    let stored = relay.record_status(&status, Bytes::copy_from_slice(&json), from);
     stored.map(|()| NoContent).map_err(|stale| ErrorResponse::new(StatusCode::CONFLICT, stale.to_string()))
 }
 
@@ -247,7 +261,7 @@ async fn upstream(
     body: Body,
 ) -> Result<Json<Option<Peer>>> {
     read_own_node_request::<()>(&ctx, &caller, &node, body).await?;
-    Ok(Json(relay(&ctx)?.upstream(&digest, Peer { name: node, address: caller.from })))
+    Ok(Json(relay(&ctx)?.upstream(&digest, Peer::new(node, caller.from))))
 }
 
 #[derive(Deserialize)]

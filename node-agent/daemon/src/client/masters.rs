@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     fn peers(names: &[&str]) -> Vec<Peer> {
-        let peer = |name: &&str| Peer { name: name.parse().unwrap(), address: [127, 0, 0, 1].into() };
+        let peer = |name: &&str| Peer::new(name.parse().unwrap(), [127, 0, 0, 1].into());
         names.iter().map(peer).collect()
     }
 

@@ -6,6 +6,7 @@ use std::fs;
 use castrum_agent_core::{NodeMachine, Round, resume_status, update_status};
 use castrum_model::names::Digest;
 use castrum_model::status::{FailedAgentUpdate, NodeStatus};
+use castrum_model::wireguard;
 use tokio::sync::watch;
 
 use crate::actions::os_update::is_reboot_required;
@@ -114,7 +115,24 @@ impl StatusPublisher {
             status.certificates.extend(certificates.first_to_expire);
             status.renewal_error = certificates.error;
             status.reboot_required = is_reboot_required(&self.paths);
+            status.wireguard = self.read_wireguard_report();
         });
+    }
+
+    /// Publishes the tunnel's report if it has changed. No check announces that.
+    pub(super) fn refresh_wireguard_report(&self) {
+        let report = self.read_wireguard_report();
+        if self.status.borrow().wireguard != report {
+            self.publish(|status| status.wireguard = report);
+        }
+    }
+
+    fn read_wireguard_report(&self) -> Option<wireguard::Report> {
+        serde_json::from_slice(&fs::read(self.paths.at(wireguard::REPORT_FILE)).ok()?).ok()
+    }
+
+    pub(super) fn has_wireguard(&self) -> bool {
+        self.status.borrow().components.contains_key(wireguard::COMPONENT)
     }
 
     fn publish(&self, change: impl FnOnce(&mut NodeStatus)) {

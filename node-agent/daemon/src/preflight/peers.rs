@@ -49,17 +49,19 @@ pub(crate) async fn probe_peers(
 
 /// Selects the masters, and the [`SAMPLE_SIZE`] nodes whose names follow this node's name (wrapping around),
 /// so that every node is probed equally often.
-fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Peer> {
+fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, Peer>) -> Vec<Peer> {
     let masters: Vec<NodeName> = cluster.masters.all().into_iter().map(|master| master.name).collect();
     let (after, before): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(name, _)| *name > cluster.node);
-    let ring = after.into_iter().chain(before).map(|(name, address)| Peer { name, address });
+    let ring = after.into_iter().chain(before).map(|(_, peer)| peer);
     let (masters, others): (Vec<_>, Vec<_>) = ring.partition(|peer| masters.contains(&peer.name));
     masters.into_iter().chain(others.into_iter().take(SAMPLE_SIZE)).collect()
 }
 
 /// Probes one peer. `None` if it cannot answer probes yet; an unreachable peer yields an `agent_error`.
 async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer) -> Option<PeerMeasurement> {
-    let probe = ProbeRequest { ports: requirements.ports.clone(), mtu: requirements.mtu };
+    // A remote master could not connect back through NAT, so only the clocks are compared.
+    let ports = if peer.is_remote { Vec::new() } else { requirements.ports.clone() };
+    let probe = ProbeRequest { ports, mtu: requirements.mtu };
     let call = Call::with_body(Method::POST, "/v1/probe", &probe, PROBE_TIMEOUT).limit(MAX_RESPONSE_BYTES);
     let requested_at = wall_clock();
     let began = Instant::now();
@@ -72,7 +74,8 @@ async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer)
         }
     };
     tracing::debug!(peer = %peer.name, ms = began.elapsed().as_millis(), "a peer tested this node's ports");
-    let (outbound, mtu_outbound) = probe_ports(peer.address, &probed.ports, requirements.mtu).await;
+    let ports = if peer.is_remote { &[] } else { probed.ports.as_slice() };
+    let (outbound, mtu_outbound) = probe_ports(peer.address, ports, requirements.mtu).await;
     Some(PeerMeasurement {
         agent_error: None,
         ahead_ms: difference(probed.at.0, requested_at.0),

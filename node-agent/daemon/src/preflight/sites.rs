@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use castrum_model::manifest::{Manifest, Peer};
@@ -49,16 +49,16 @@ pub(crate) async fn measure_paths(
 fn select_peers<'a>(
     requirements: &'a Requirements,
     own_site: &SiteName,
-    nodes: BTreeMap<NodeName, IpAddr>,
+    nodes: BTreeMap<NodeName, Peer>,
     is_master: impl Fn(&NodeName) -> bool,
 ) -> Vec<(&'a SiteName, Peer)> {
     let (masters, others): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|(name, _)| is_master(name));
     let mut selected: Vec<(&SiteName, Peer)> = Vec::new();
-    for (name, address) in masters.into_iter().chain(others) {
+    for (name, peer) in masters.into_iter().chain(others) {
         if let Some(site) = requirements.site_of(&name).filter(|site| *site != own_site)
             && selected.iter().filter(|(other, _)| *other == site).count() < PEERS_PER_SITE
         {
-            selected.push((site, Peer { name, address }));
+            selected.push((site, peer));
         }
     }
     selected
@@ -101,7 +101,8 @@ mod tests {
         let sites = sites.map(|(group, site)| (group.parse().unwrap(), site.parse().unwrap())).into();
         let requirements = Requirements { sites, ..Requirements::default() };
         let nodes = ["agents-1", "agents-2", "desk-2", "masters-1", "rack-a-1", "undeclared-1"];
-        let nodes = nodes.map(|name| (name.parse().unwrap(), IpAddr::from([10, 0, 0, 1]))).into();
+        let nodes = nodes.map(|name| Peer::new(name.parse().unwrap(), [10, 0, 0, 1].into()));
+        let nodes = nodes.map(|peer| (peer.name.clone(), peer)).into();
         let is_master = |name: &NodeName| name.as_str() == "masters-1";
         let selected = select_peers(&requirements, &"office".parse().unwrap(), nodes, is_master);
         let selected: Vec<_> = selected.iter().map(|(site, peer)| format!("{site}/{}", peer.name)).collect();

@@ -52,8 +52,7 @@ mod tests {
         let start = Instant::now();
         let mut parent = |number: u8, now| {
             let name = format!("agents-{number}").parse().unwrap();
-            let parent =
-                trees.join(&Digest::of(b"x"), Peer { name, address: [10, 0, 0, number].into() }, now);
+            let parent = trees.join(&Digest::of(b"x"), Peer::new(name, [10, 0, 0, number].into()), now);
             parent.map_or_else(|| "master".to_owned(), |parent| parent.name.to_string())
         };
         let parents: Vec<_> = (1..=7).map(|number| parent(number, start)).collect();

@@ -82,14 +82,13 @@ impl Statuses {
     /// Returns the nodes that reported recently, with their source addresses.
     pub(super) fn nodes(&self, now: Instant) -> Vec<Peer> {
         let fresh = self.latest.iter().filter(|(_, latest)| now.saturating_duration_since(latest.at) < FRESH);
-        fresh.filter_map(|(name, latest)| Some(Peer { name: name.clone(), address: latest.from? })).collect()
+        fresh.filter_map(|(name, latest)| Some(Peer::new(name.clone(), latest.from?))).collect()
     }
 
     pub(super) fn holders(&self, digest: &Digest) -> Vec<Peer> {
         let holders = self.latest.iter().filter(|(_, latest)| latest.blobs.contains(digest));
-        let mut all: Vec<Peer> = holders
-            .filter_map(|(name, latest)| Some(Peer { name: name.clone(), address: latest.from? }))
-            .collect();
+        let mut all: Vec<Peer> =
+            holders.filter_map(|(name, latest)| Some(Peer::new(name.clone(), latest.from?))).collect();
         // Start at a random position to spread the downloads.
         let skip = crate::backoff::random_below(all.len());
         all.rotate_left(skip);

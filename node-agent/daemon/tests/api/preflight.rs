@@ -85,7 +85,7 @@ async fn master_lists_a_node_that_has_reported_its_status() {
     assert_eq!(send_from(&node, world.address(7), master.address, put).await.0, 204);
     let (status, response) = world.get(&node, &master, "/v1/nodes").await;
     let listed: Vec<Peer> = serde_json::from_slice(&response).unwrap();
-    let reporter = Peer { name: "agents-7".parse().unwrap(), address: world.address(7) };
+    let reporter = Peer::new("agents-7".parse().unwrap(), world.address(7));
     assert!(status == 200 && listed.contains(&reporter), "{listed:?}");
 }
 

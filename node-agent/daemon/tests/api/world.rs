@@ -80,9 +80,11 @@ impl TestCluster {
         SystemRandom::new().fill(&mut random).unwrap();
         let net = [random[0] | 1, random[1]];
         let probe = std::net::TcpListener::bind((Ipv4Addr::new(127, net[0], net[1], 1), 0)).unwrap();
-        let masters = (1..=masters).map(|number| Peer {
-            name: format!("masters-{number}").parse().unwrap(),
-            address: IpAddr::from([127, net[0], net[1], number]),
+        let masters = (1..=masters).map(|number| {
+            Peer::new(
+                format!("masters-{number}").parse().unwrap(),
+                IpAddr::from([127, net[0], net[1], number]),
+            )
         });
         let ca_key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -357,6 +359,7 @@ impl TestCluster {
             availability: None,
             updating_os: false,
             reboot_required: false,
+            wireguard: None,
             problem: None,
             problem_since: None,
         }

@@ -125,8 +125,12 @@ mod tests {
 
     #[test]
     fn appended_plugin_stays_and_other_edits_are_drift() {
-        let desired =
-            desired(&Network { own_range: "10.1.0.0/24".parse().unwrap(), peers: Vec::new(), mtu: 1450 });
+        let desired = desired(&Network {
+            own_range: "10.1.0.0/24".parse().unwrap(),
+            peers: Vec::new(),
+            mtu: 1450,
+            backend: crate::network::Backend::Vxlan,
+        });
         let text = serde_json::to_string(&desired).unwrap();
         let appended =
             format!(r#"{},{{"type":"istio-cni","log_level":"info"}}]}}"#, text.strip_suffix("]}").unwrap());

@@ -10,7 +10,8 @@ use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkFlag
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
 use rustix::io::Errno;
 
-use super::{Args, DNS_ADDRESS, Network, VXLAN_PORT, mac_address};
+use super::{Args, Backend, DNS_ADDRESS, Network, VXLAN_PORT, mac_address};
+use crate::wireguard;
 
 const NAME: &str = "castrum-vxlan";
 /// The VXLAN network identifier. Flannel uses 1, and Calico 4096.
@@ -46,7 +47,7 @@ pub async fn uplink(netlink: &Handle, address: Ipv4Addr) -> Result<Uplink> {
 
 /// A network manager can turn off forwarding for one interface, although `net.ipv4.ip_forward` stays 1.
 pub fn ensure_forwarding(uplink: &Uplink) -> Result<()> {
-    for interface in [&uplink.name, NAME] {
+    for interface in [&uplink.name, NAME, wireguard::DEVICE] {
         let path = format!("/proc/sys/net/ipv4/conf/{interface}/forwarding");
         if std::fs::read_to_string(&path).is_ok_and(|value| value.trim() == "0") {
             std::fs::write(&path, "1")
@@ -58,13 +59,29 @@ pub fn ensure_forwarding(uplink: &Uplink) -> Result<()> {
 
 /// Brings the device and the addresses to their desired state, and returns the device's index.
 pub async fn ensure(netlink: &Handle, args: &Args, network: &Network) -> Result<u32> {
-    let index = ensure_link(netlink, args.address, network.mtu).await;
-    let index =
-        index.with_context(|| format!("failed to set up the device {NAME} on UDP port {VXLAN_PORT}"))?;
+    let index = match network.backend {
+        Backend::Vxlan => {
+            let index = ensure_link(netlink, args.address, network.mtu).await;
+            index.with_context(|| format!("failed to set up the device {NAME} on UDP port {VXLAN_PORT}"))?
+        }
+        Backend::WireGuard => replace_with_tunnel(netlink).await?,
+    };
 
     let assigned = ensure_addresses(netlink, index, network.own_range.network(), args.dns_service).await;
     assigned.context("failed to assign the node's addresses in the pod network")?;
     Ok(index)
+}
+
+/// Deletes the VXLAN device, and returns the index of the tunnel's.
+async fn replace_with_tunnel(netlink: &Handle) -> Result<u32> {
+    let tunnel = find(netlink, wireguard::DEVICE).await?;
+    let tunnel = tunnel.with_context(|| format!("the device {} is missing", wireguard::DEVICE))?;
+
+    if let Some(link) = find(netlink, NAME).await? {
+        tracing::info!("deleting the device {NAME}, because WireGuard carries the traffic");
+        netlink.link().del(link.header.index).execute().await?;
+    }
+    Ok(tunnel.header.index)
 }
 
 async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32> {

@@ -16,7 +16,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::attachments::Attachment;
-use super::{Network, device, mac_address};
+use super::{Backend, Network, device, mac_address};
 
 /// One entry of a kernel table. Routes sort last, because they need the other entries.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +41,10 @@ pub fn desired(network: &Network, service_cidr: Ipv4Net) -> BTreeSet<Entry> {
     // Service would also fail before kube-proxy's rules see it.
     let local =
         [network.own_range, service_cidr].map(|destination| Entry::Route { destination, gateway: None });
+
+    if network.backend == Backend::WireGuard {
+        return local.into();
+    }
 
     let remote = network.peers.iter().flat_map(|peer| {
         let gateway = peer.range.network();

@@ -8,6 +8,7 @@ use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::{Args, DNS_ADDRESS, Network, VXLAN_PORT, ingress_address};
 use crate::nft::{DROP, Ruleset, destination, field, is, is_not, meta, number, prefix, source, text};
+use crate::wireguard;
 
 /// Before connection tracking (nft(8), "Standard priority names").
 const RAW_PRIORITY: i32 = -300;
@@ -45,6 +46,10 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
     let nat = NAT { addr: None, family: None, port: None, flags: Some([NATFlag::FullyRandom].into()) };
     let to_outside = is_not(destination(), prefix(args.pod_cidr));
     table.base_chain("postrouting", NfChainType::NAT, NfHook::Postrouting, MASQUERADE_PRIORITY);
+    // Masquerading would take the device's address in the pod network, but other nodes expect the node's address.
+    let as_node = NAT { addr: Some(text(args.address)), ..nat.clone() };
+    let is_tunnelled = is(meta(MetaKey::Oifname), text(wireguard::DEVICE));
+    table.rule("postrouting", [is_tunnelled, from_pod(), to_outside.clone(), Statement::SNAT(Some(as_node))]);
     table.rule("postrouting", [from_pod(), to_outside, Statement::Masquerade(Some(nat))]);
 
     // Network policies must tell the ingress from the clients of a NodePort, to which kube-proxy gives the node's address.

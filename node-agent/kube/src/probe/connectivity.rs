@@ -13,7 +13,7 @@ use super::pods::Peer;
 use super::sockets::Origin;
 use super::{NAME, NAMESPACE};
 use crate::network::{DNS_ADDRESS, VXLAN_PORT, cni};
-use crate::nft;
+use crate::{nft, wireguard};
 
 const SERVICE_PORT: u16 = 80;
 const POD_PORT: u16 = 8080;
@@ -71,10 +71,17 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
     }
     if let Err(error) = connect_any(pod, peers.iter().map(|peer| peer.pod_address), POD_PORT).await {
         let symptom = format!("a pod reaches {names}, but no pod there ({error})");
-        let advice = format!("if no fault is reported there, allow UDP port {VXLAN_PORT} between the nodes");
+        let advice = if wireguard::is_active() {
+            "check the components `pod-network` and `wireguard` there".to_owned()
+        } else {
+            format!("if no fault is reported there, allow UDP port {VXLAN_PORT} between the nodes")
+        };
         return Err(diagnose(&symptom, &[NfHook::Input, NfHook::Forward], &advice).await);
     }
-    if let Some(peer) = peer_with_lower_mtu(pod, &peers).await {
+    // The tunnel measures its own MTU.
+    if !wireguard::is_active()
+        && let Some(peer) = peer_with_lower_mtu(pod, &peers).await
+    {
         bail!(
             "small packets reach the pods on {}, but full-size packets do not: set `host.mtu` to the MTU of the path between the nodes",
             peer.node

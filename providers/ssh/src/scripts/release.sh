@@ -137,7 +137,7 @@ remove_rules() {
             $1 == "COMMIT" { print deleted "COMMIT" }
         ' | netfilter xtables-nft-multi "$family-restore" --noflush
     done
-    netfilter nft list tables | grep -E ' (castrum|castrum-firewall|castrum-.*hand-over|castrum-policy|castrum-load-balancer|kube-proxy)$' | sed 's/^/delete /' | netfilter nft -f -
+    netfilter nft list tables | grep -E ' (castrum|castrum-firewall|castrum-.*hand-over|castrum-policy|castrum-load-balancer|castrum-wireguard|kube-proxy)$' | sed 's/^/delete /' | netfilter nft -f -
 }
 
 remove_pods() {
@@ -165,6 +165,12 @@ remove_pods() {
 
 remove_pod_network() {
     ip link delete castrum-vxlan 2>/dev/null
+    ip link delete castrum-wg 2>/dev/null
+    rm -f /run/wireguard/castrum-wg.sock
+    rmdir /run/wireguard 2>/dev/null
+    for priority in 71 73 70 72 74; do
+        while ip rule delete priority $priority protocol kernel 2>/dev/null; do :; done
+    done
     # The route to Services that another network provider needs.
     ip route flush proto 202 metric 4096 2>/dev/null
     # The addresses of the node's DNS server.

@@ -32,6 +32,7 @@ fn machine(server: &Server) -> ExistingMachine {
         address: server.address.clone(),
         node_name: None,
         private_address: None,
+        public_address: None,
         port: Some(server.port),
         user: Some("root".into()),
         key: Some(server.client.0.to_str().unwrap().to_owned()),

@@ -83,6 +83,7 @@ async fn ssh_provider_passes_the_conformance_suite() {
         session.check("mkdir -p /run/systemd/system", (), &Limits::default()).await.unwrap();
     }
     let machine = |server: &Server| ExistingMachine {
+        public_address: None,
         address: server.address.clone(),
         node_name: None,
         private_address: server.address.parse().ok(),

@@ -61,6 +61,8 @@ pub async fn kills_leave_no_orphans(account: &Account) {
 }
 
 pub async fn lost_responses_leave_no_orphans(account: &Account) {
-    assert_no_orphans(account, Fault::LoseResponse, async |command, cluster| command.run(cluster).await)
-        .await;
+    Box::pin(assert_no_orphans(account, Fault::LoseResponse, async |command, cluster| {
+        command.run(cluster).await;
+    }))
+    .await;
 }

@@ -195,6 +195,7 @@ impl<'a> ClusterCapacity<'a> {
                 Action::Remove { path } => self.remove(path),
                 Action::Upload { .. }
                 | Action::SetMembers { .. }
+                | Action::SetPeers { .. }
                 | Action::EndRestore { .. }
                 | Action::Renew { .. }
                 | Action::AdvanceKeyRotation { .. }

@@ -42,11 +42,12 @@ fn numbers(first: u16, last: Option<u16>) -> json::Ports {
         .map_or(json::Ports::One(first), |last| json::Ports::Range(format!("{first}-{last}")))
 }
 
-fn zone(component: &Component, scope: PortScope, role: Role) -> &'static str {
+fn zone(component: &Component, scope: PortScope, role: Role, underlay: &'static str) -> &'static str {
     match scope {
         PortScope::Node => "node",
         PortScope::Masters => "masters",
         PortScope::Cluster => "cluster",
+        PortScope::Underlay => underlay,
         PortScope::Outside if component.is_public_on(role) => "anywhere",
         PortScope::Outside => "admin",
     }
@@ -58,9 +59,10 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
         let zones = NodeKind::all().into_iter().map(|kind| (kind, zones(kind.role))).collect();
         ListeningPort { port, last: None, protocol: Protocol::Tcp, component, purpose, zones }
     };
-    let agent = |role| {
-        if role == Role::Master { BTreeSet::from(["admin", "cluster"]) } else { BTreeSet::from(["cluster"]) }
-    };
+    let admits_other_sites = cluster.stack.has_wireguard() && cluster.desired.has_several_sites();
+    let underlay = |role| if admits_other_sites && role == Role::Master { "anywhere" } else { "cluster" };
+    let agent =
+        |role| (role == Role::Master).then_some("admin").into_iter().chain([underlay(role)]).collect();
     // Private agent nodes have no public address in a cloud, so SSH also comes from the masters.
     let login = |role| {
         if role == Role::Agent { BTreeSet::from(["admin", "masters"]) } else { BTreeSet::from(["admin"]) }
@@ -74,7 +76,8 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     for (name, component) in &cluster.stack.components {
         for port in &component.ports {
             let kinds = NodeKind::all().into_iter().filter(|&kind| component.runs_on(kind));
-            let zones = kinds.map(|kind| (kind, BTreeSet::from([zone(component, port.from, kind.role)])));
+            let zone = |role| zone(component, port.from, role, underlay(role));
+            let zones = kinds.map(|kind| (kind, BTreeSet::from([zone(kind.role)])));
             all.push(ListeningPort {
                 port: port.number,
                 last: port.last,

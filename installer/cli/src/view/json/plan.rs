@@ -150,6 +150,11 @@ pub enum StepDetail<'a> {
         component: &'a ComponentName,
         member_list: &'a MemberList,
     },
+    /// Records the WireGuard peers. `active` tells whether the tunnel carries the traffic afterwards.
+    SetPeers {
+        nodes: usize,
+        active: bool,
+    },
     EndRestore {
         component: &'a ComponentName,
         restore: &'a str,

@@ -222,6 +222,7 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         agent_version: "0.1.0".to_owned(),
         updating_os: false,
         reboot_required: false,
+        wireguard: None,
         agent: Some(case.desired.agent(name).digest.clone()),
         failed_agent_update: None,
         boot_id: "b".to_owned(),

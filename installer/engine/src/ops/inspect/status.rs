@@ -14,6 +14,7 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
+use castrum_planner::wireguard::paths;
 use tokio::time::{Instant, sleep};
 
 use crate::access::bastions::warn_about_bastions;
@@ -68,7 +69,7 @@ impl Inspection {
         };
     }
 
-    /// Lines that warn of an unfinished rebuild, a wrong clock or refused objects. Call it after [`Self::observe_refusals`].
+    /// Lines that warn of an unfinished rebuild, a wrong clock, impaired paths or refused objects. Call it after [`Self::observe_refusals`].
     pub fn warnings(&self) -> String {
         let mut text = rebuild_warning(&self.record);
         // A smaller skew may be the delay of a heartbeat.
@@ -76,6 +77,10 @@ impl Inspection {
         if let Some(skew) = skews.iter().find(|skew| skew.severity == Severity::Error) {
             let node = skew.peer.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
             text.extend(["warning: ", node.as_str(), skew.message.as_str(), "; ", skew.hint.as_str(), "\n"]);
+        }
+
+        for warning in paths::warnings(&self.preview.desired, &self.preview.observed) {
+            text.extend(["warning: ", warning.as_str(), "\n"]);
         }
 
         if let ObservedApi::Answered { refusals, .. } = &self.api {

@@ -158,6 +158,7 @@ pub(super) fn needs_approval(step: &Step, nodes: &[WatchedNode]) -> bool {
         Action::Enroll { .. }
         | Action::Upload { .. }
         | Action::SetMembers { .. }
+        | Action::SetPeers { .. }
         | Action::Renew { .. }
         | Action::EndReplacement { .. }
         | Action::Decommission { .. }

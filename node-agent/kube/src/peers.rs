@@ -1,19 +1,21 @@
-//! Carries the addresses of the cluster's machines from the masters' manifests to all nodes.
+//! Carries the addresses and WireGuard keys of the cluster's machines from the masters' manifests to all nodes.
 //!
 //! An agent's own manifest cannot have them: a rollout holds it back, and an agent that is being removed gets no new one.
+//! These connections stay outside the tunnel, so that a node which has missed a change of keys can catch up.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use castrum_model::wireguard::{PeerList, UNDERLAY_SEGMENT};
 use futures_util::future::join_all;
 use ipnet::Ipv4Net;
-use itertools::Itertools;
 use serde::{Deserialize, Serialize};
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, BufReader};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
@@ -22,7 +24,7 @@ use tokio_rustls::TlsConnector;
 use crate::tls::TlsFiles;
 use crate::{server, wire};
 
-pub(super) const PORT: u16 = 6457;
+pub const PORT: u16 = 6457;
 /// The time between two reads of a file, and between two attempts to connect.
 const INTERVAL: Duration = Duration::from_millis(500);
 
@@ -32,14 +34,18 @@ pub struct PeerArgs {
     #[arg(long)]
     peers: PathBuf,
     #[command(flatten)]
-    tls: TlsFiles,
+    pub tls: TlsFiles,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Peers {
-    cluster: Vec<Ipv4Net>,
-    masters: Vec<Ipv4Net>,
-    hypervisors: Vec<Ipv4Net>,
+pub struct Peers {
+    pub cluster: Vec<Ipv4Net>,
+    pub masters: Vec<Ipv4Net>,
+    pub hypervisors: Vec<Ipv4Net>,
+    #[serde(default)]
+    pub admits_other_sites: bool,
+    #[serde(default)]
+    pub wireguard: Option<PeerList>,
 }
 
 fn read(path: &Path) -> String {
@@ -58,21 +64,24 @@ async fn next_text(path: &Path, known: &str) -> String {
 }
 
 /// Calls `changed` with each version of the file. Never returns.
-async fn watch_file(path: &Path, changed: impl Fn(Option<Peers>)) {
+pub async fn watch_file(path: &Path, changed: impl Fn(&str)) {
     let mut text = String::new();
     loop {
         text = next_text(path, &text).await;
-        changed(serde_json::from_str(&text).ok());
+        changed(&text);
     }
 }
 
 pub async fn serve(args: PeerArgs) -> Result<()> {
     let acceptor = args.tls.acceptor()?;
+    let listener = server::listen(Ipv4Addr::UNSPECIFIED, PORT).await?;
+    SockRef::from(&listener).set_tcp_mss(UNDERLAY_SEGMENT)?;
+
     let (publish, peers) = watch::channel(None);
     let respond = move |stream| send_changes(BufReader::new(stream), peers);
     tokio::select! {
-        result = server::accept_tls(&acceptor, PORT, respond) => result,
-        () = watch_file(&args.peers, |next| drop(publish.send_replace(next))) => Ok(()),
+        result = server::accept_tls_from(listener, &acceptor, respond) => result,
+        () = watch_file(&args.peers, |text| drop(publish.send_replace(serde_json::from_str(text).ok()))) => Ok(()),
     }
 }
 
@@ -92,16 +101,16 @@ async fn send_changes(
 }
 
 /// Follows all masters, because one that was off during an `apply` has an outdated list.
-pub(super) struct Subscription<'a> {
+pub struct Subscription<'a> {
     own_file: &'a Path,
     connector: TlsConnector,
     changed: Arc<Notify>,
     /// The list of each connected master. That of `own_file` has the key `None`.
-    lists: RefCell<BTreeMap<Option<IpAddr>, Option<Peers>>>,
+    lists: RefCell<BTreeMap<Option<Ipv4Addr>, Option<Peers>>>,
 }
 
 impl<'a> Subscription<'a> {
-    pub(super) fn new(args: &'a PeerArgs, changed: Arc<Notify>) -> Result<Self> {
+    pub fn new(args: &'a PeerArgs, changed: Arc<Notify>) -> Result<Self> {
         Ok(Self {
             own_file: &args.peers,
             connector: args.tls.connector()?,
@@ -110,76 +119,56 @@ impl<'a> Subscription<'a> {
         })
     }
 
-    /// `None` while there is no list.
-    pub(super) fn rules(&self) -> Option<String> {
-        let lists = self.lists.borrow();
-        let lists: Vec<_> = lists.values().flatten().collect();
-        (!lists.is_empty()).then(|| rules(&lists))
+    /// Calls `read` with the current lists. There are none while no master is reachable.
+    pub fn with_lists<T>(&self, read: impl FnOnce(&[&Peers]) -> T) -> T {
+        read(&self.lists.borrow().values().flatten().collect::<Vec<_>>())
     }
 
-    /// Never returns.
-    pub(super) async fn run(&self, masters: &Path) {
-        tokio::join!(watch_file(self.own_file, |peers| self.set(None, peers)), self.follow_all(masters));
+    /// The addresses of the masters that this node has a connection to.
+    pub fn connected_masters(&self) -> Vec<Ipv4Addr> {
+        self.lists.borrow().keys().flatten().copied().collect()
+    }
+
+    /// Never returns. Each line of `masters` has a master's address, and the address at which this node dials it.
+    pub async fn run(&self, masters: &Path) {
+        let own = watch_file(self.own_file, |text| self.set(None, serde_json::from_str(text).ok()));
+        tokio::join!(own, self.follow_all(masters));
     }
 
     async fn follow_all(&self, masters: &Path) {
         loop {
             let text = read(masters);
-            let addresses = text.split_whitespace().filter_map(|address| address.parse().ok());
+            let addresses = text.lines().filter_map(|line| {
+                let (address, endpoint) = line.split_once(' ')?;
+                address.parse().ok().zip(endpoint.parse().ok())
+            });
             tokio::select! {
-                _ = join_all(addresses.map(|master| self.follow(master))) => sleep(INTERVAL).await,
+                _ = join_all(addresses.map(|(master, endpoint)| self.follow(master, endpoint))) => sleep(INTERVAL).await,
                 _ = next_text(masters, &text) => {}
             }
             self.lists.borrow_mut().retain(|master, _| master.is_none());
         }
     }
 
-    async fn follow(&self, master: IpAddr) {
+    async fn follow(&self, master: Ipv4Addr, endpoint: Ipv4Addr) {
         loop {
-            // The saved rules stay in force, so a lost master is no fault of this node.
-            let _ = self.receive(master).await;
+            // The saved lists stay in force, so a lost master is no fault of this node.
+            let _ = self.receive(master, endpoint).await;
             self.lists.borrow_mut().remove(&Some(master));
             sleep(INTERVAL).await;
         }
     }
 
-    async fn receive(&self, master: IpAddr) -> Result<()> {
-        let mut stream = wire::connect(&self.connector, master, PORT).await?;
+    async fn receive(&self, master: Ipv4Addr, endpoint: Ipv4Addr) -> Result<()> {
+        let mut stream = wire::connect_at(&self.connector, master.into(), (endpoint, PORT).into()).await?;
         wire::write_line(&mut stream, &()).await?;
         loop {
             self.set(Some(master), wire::read_line(&mut stream).await?);
         }
     }
 
-    fn set(&self, master: Option<IpAddr>, peers: Option<Peers>) {
+    fn set(&self, master: Option<Ipv4Addr>, peers: Option<Peers>) {
         self.lists.borrow_mut().insert(master, peers);
         self.changed.notify_one();
-    }
-}
-
-/// Extends the stack's chains to admit the machines that any of `lists` has.
-fn rules(lists: &[&Peers]) -> String {
-    let chain = |name: &str, select: fn(&Peers) -> &Vec<Ipv4Net>| {
-        let ranges = Ipv4Net::aggregate(&lists.iter().copied().flat_map(select).copied().collect());
-        if ranges.is_empty() {
-            return String::new();
-        }
-        format!("chain {name} {{ ip saddr {{ {} }} accept; }}\n", ranges.iter().join(", "))
-    };
-    chain("from_cluster", |peers| &peers.cluster)
-        + &chain("from_masters", |peers| &peers.masters)
-        + &chain("exempt", |peers| &peers.hypervisors)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::from_yaml;
-
-    #[test]
-    fn outdated_master_does_not_shut_out_a_new_node() {
-        let old: Peers = from_yaml("{cluster: [10.0.0.2/32], masters: [], hypervisors: []}");
-        let new: Peers = from_yaml("{cluster: [10.0.0.2/31], masters: [], hypervisors: []}");
-        assert_eq!(rules(&[&new, &old]), "chain from_cluster { ip saddr { 10.0.0.2/31 } accept; }\n");
     }
 }

@@ -1,0 +1,221 @@
+//! Carries all traffic between nodes through WireGuard. Nodes keep their addresses, so policy routing selects that traffic.
+//!
+//! ```text
+//! masters' list ──▶ saved list ─┐
+//! pod ranges ───────────────────┼──▶ Topology ──▶ peers of the device, routes, nftables
+//! probes ───────────────────────┘
+//! ```
+//!
+//! This role does not use the API. It starts from its saved files, before Kubernetes.
+
+mod device;
+mod keys;
+mod probes;
+mod routes;
+mod rules;
+mod saved;
+mod topology;
+
+use std::net::Ipv4Addr;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use castrum_model::names::NodeName;
+use castrum_model::wireguard::{OVERHEAD, PORT, PathCondition, PeerList, REPORT_FILE, Report};
+use ipnet::Ipv4Net;
+use rtnetlink::Handle;
+
+use crate::controller::Controller;
+use crate::network::{self, pod_ranges};
+use crate::nft::Table;
+use crate::peers::{self, Subscription};
+use crate::status::replace_file;
+use device::Device;
+use keys::Keys;
+use probes::Prober;
+use saved::Saved;
+use topology::Topology;
+
+pub const DEVICE: &str = "castrum-wg";
+/// The usual MTU of WireGuard, in bytes.
+const MAX_MTU: u32 = 1420;
+const STATE_DIRECTORY: &str = "/var/lib/castrum/wireguard";
+/// Marks the connections between nodes that stay outside the tunnel, and their replies. The stack's firewall has the same value.
+const OUTSIDE_MARK: u32 = 0x1000;
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Castrum's name for this node
+    #[arg(long)]
+    node: NodeName,
+    /// The address at which other nodes reach this one
+    #[arg(long)]
+    address: Ipv4Addr,
+    /// The range that contains the pod ranges of all nodes
+    #[arg(long)]
+    pod_cidr: Ipv4Net,
+    /// The directory with `wg` and `wireguard-go`
+    #[arg(long)]
+    programs: PathBuf,
+    /// A file with the address and the endpoint of each master
+    #[arg(long)]
+    masters: PathBuf,
+    #[command(flatten)]
+    peers: peers::PeerArgs,
+}
+
+/// Whether the tunnel carries this node's traffic.
+pub fn is_active() -> bool {
+    Saved::read().list.is_active
+}
+
+/// The MTU of the device over an uplink with `interface_mtu`, in bytes.
+pub fn device_mtu(interface_mtu: u32) -> u32 {
+    MAX_MTU.min(interface_mtu.saturating_sub(OVERHEAD))
+}
+
+struct Tunnel<'a> {
+    args: &'a Args,
+    netlink: Handle,
+    device: &'a Device,
+    subscription: &'a Subscription<'a>,
+    prober: &'a Prober,
+    keys: Keys,
+    saved: Saved,
+    table: Table,
+    report: Option<Report>,
+    was_connected: bool,
+}
+
+impl Tunnel<'_> {
+    async fn reconcile(&mut self) -> Result<()> {
+        // A full disk must not keep a removed node connected.
+        let saved = self.subscription.with_lists(|lists| {
+            let mut offered = lists.iter().filter_map(|peers| peers.wireguard.as_ref());
+            offered.try_for_each(|list| self.saved.update_list(list))
+        });
+
+        let configured = self.configure().await;
+        self.write_report()?;
+        configured.and(saved)?;
+        self.check_paths()
+    }
+
+    async fn configure(&mut self) -> Result<()> {
+        let args = self.args;
+        let list = &self.saved.list;
+        if list.is_active {
+            self.table.ensure(rules::desired(list, args)).await?;
+        }
+
+        let own = list.nodes.get(&args.node).and_then(|own| own.key.as_ref());
+        ensure!(
+            own.is_some_and(|key| self.keys.contains(key)),
+            "no master lists this node's WireGuard key; run `castrum apply`, and check that the masters' port {}/tcp is open",
+            peers::PORT
+        );
+        self.keys.activate(own)?;
+
+        let uplink = network::uplink(&self.netlink, args.address).await?;
+        let mtu = device_mtu(uplink.mtu);
+        let index = self.device.ensure_link(&self.netlink, mtu).await?;
+        self.prober.follow(list, &args.node, mtu);
+
+        let topology = Topology::new(list, &args.node, &pod_ranges::read(), &self.prober.paths());
+        let endpoints = self.device.ensure_peers(&self.keys, &topology.peers, &self.saved.endpoints).await?;
+        if list.is_active {
+            routes::ensure(&self.netlink, index, args.address, &topology.routes).await?;
+        }
+        self.saved.update_endpoints(endpoints)
+    }
+
+    fn write_report(&mut self) -> Result<()> {
+        let report = Report {
+            public_key: self.keys.newest().clone(),
+            serial: self.saved.list.serial,
+            paths: self.prober.findings(),
+        };
+        if self.report.as_ref() != Some(&report) {
+            replace_file(Path::new(REPORT_FILE), &serde_json::to_string(&report)?)?;
+            self.report = Some(report);
+        }
+        Ok(())
+    }
+
+    /// Fails if masters run, but none is reached through the tunnel. A single broken path is left to the report, because it
+    /// may be the fault of the other node.
+    fn check_paths(&mut self) -> Result<()> {
+        let paths = self.prober.paths();
+        let running = running_masters(&self.saved.list, &self.subscription.connected_masters());
+        let mut conditions: Vec<_> =
+            running.iter().filter_map(|name| Some((name, paths.get(name)?.fault))).collect();
+        conditions.sort_by_key(|(_, fault)| (fault.is_some(), *fault != Some(PathCondition::Untested)));
+
+        match conditions.first() {
+            None => {}
+            Some((_, None)) => self.was_connected = true,
+            Some((_, Some(PathCondition::Untested))) if self.was_connected => {}
+            Some((master, Some(PathCondition::Untested))) => {
+                bail!("{master} has not answered through the tunnel yet")
+            }
+            Some((master, Some(PathCondition::DropsLargePackets))) => {
+                bail!("the MTU of the path to {master} is too low for the tunnel: only small packets arrive")
+            }
+            Some((master, Some(_))) => {
+                bail!(
+                    "{master} answers over TCP, but not through the tunnel; allow {PORT}/udp to the masters"
+                )
+            }
+        }
+        Ok(())
+    }
+}
+
+fn running_masters(list: &PeerList, connected: &[Ipv4Addr]) -> Vec<NodeName> {
+    let running = list.nodes.iter().filter(|(_, node)| node.is_master() && connected.contains(&node.address));
+    running.map(|(name, _)| name.clone()).collect()
+}
+
+/// Lets systemd start the units that wait for this one (`sd_notify(3)`).
+fn notify_ready() -> Result<()> {
+    let path = std::env::var_os("NOTIFY_SOCKET").context("$NOTIFY_SOCKET is not set")?;
+    UnixDatagram::unbound()?.send_to(b"READY=1", path).context("failed to notify systemd")?;
+    Ok(())
+}
+
+pub async fn run(args: Args) -> Result<()> {
+    let controller = Controller::default();
+    let saved = Saved::read();
+    let mut table = Table::new(controller.trigger());
+    if saved.list.is_active {
+        table.ensure(rules::desired(&saved.list, &args)).await?;
+    }
+    notify_ready()?;
+
+    let (connection, netlink, _) = rtnetlink::new_connection().context("failed to open a netlink socket")?;
+    tokio::spawn(connection);
+    let device = Device::new(&args.programs);
+    let subscription = Subscription::new(&args.peers, controller.trigger())?;
+    let prober = Prober::new(args.address, controller.trigger())?;
+    let mut tunnel = Tunnel {
+        keys: Keys::load(&device, &args.peers.tls).await?,
+        args: &args,
+        netlink,
+        device: &device,
+        subscription: &subscription,
+        prober: &prober,
+        saved,
+        table,
+        report: None,
+        was_connected: false,
+    };
+
+    tokio::select! {
+        result = controller.run(async || tunnel.reconcile().await) => result,
+        error = device.run() => Err(error),
+        () = subscription.run(&args.masters) => Ok(()),
+        () = prober.run() => Ok(()),
+        () = pod_ranges::watch(controller.trigger()) => Ok(()),
+    }
+}
