@@ -162,7 +162,7 @@ docs: ## Build the documentation site
 
 # ONLY=scale,fleet selects benchmarks. Only the programs that `bench` measures need an optimized build.
 COMMA := ,
-bench: setup-test setup-vm build $(if $(ONLY),,bench-clouds) ## Run the benchmarks
+bench: setup-test setup-vm setup-wireguard build $(if $(ONLY),,bench-clouds) ## Run the benchmarks
 	$(CARGO) build --bin bench --test clouds
 	$(TARGET)/debug/bench $(subst $(COMMA), ,$(ONLY))
 

@@ -17,7 +17,7 @@ use crate::process::children_cpu;
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error>>;
 
-const BLUEPRINT: &str = "\
+pub(crate) const BLUEPRINT: &str = "\
 apiVersion: castrum/v1
 name: bench
 sites: { here: { provider: local } }

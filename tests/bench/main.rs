@@ -1,7 +1,7 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `metrics`, `software`, `volumes`, `backups` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `metrics`, `software`, `volumes`, `backups`, `wireguard` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
 mod backups;
@@ -15,6 +15,7 @@ mod policies;
 mod process;
 mod scale;
 mod volumes;
+mod wireguard;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -53,6 +54,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("software", report_software),
     ("volumes", report_volumes),
     ("backups", report_backups),
+    ("wireguard", report_wireguard),
     ("fleet", report_fleet),
 ];
 
@@ -179,6 +181,22 @@ fn report_volumes(table: &mut Table) -> Result<(), Error> {
     let label = format!("move of 2 GiB: {:.1} s / {:.1} s for rsync", cost.command, cost.plain);
     table.print_row(&label, cost.command / cost.plain, "", 1.5);
     table.print_row("  longest downtime of its pod", cost.downtime, "s", 20.0);
+    Ok(())
+}
+
+fn report_wireguard(table: &mut Table) -> Result<(), Error> {
+    let rates = wireguard::throughput(&binary_path("castrum"))?;
+    let label = format!("pods: {:.0} / {:.0} Mbit/s for a hand-made tunnel", rates.pods, rates.hand_made);
+    let ratio = rates.pods / rates.hand_made;
+    table.print_verdict(&label, ratio, "", 0.9, ratio >= 0.9);
+
+    let added = scale_out::add_one_agent(1_000, "wireguard");
+    table.print_row(
+        "restarts when an agent joins 1,000 simulated nodes",
+        u32::try_from(added.restarts.len())?.into(),
+        "",
+        0.0,
+    );
     Ok(())
 }
 
@@ -440,7 +458,7 @@ fn cluster(nodes: u32) -> Cluster {
 }
 
 fn bench_scale_out(nodes: u32) -> Result<Measurements, Error> {
-    let added = scale_out::add_one_agent(nodes);
+    let added = scale_out::add_one_agent(nodes, "vxlan");
     Ok(named([
         ("restarts", u32::try_from(added.restarts.len())?.into()),
         ("manifests", u32::try_from(added.manifests)?.into()),

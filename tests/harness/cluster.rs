@@ -6,6 +6,7 @@ use castrum_config::blueprint::{
     Access, Alerts, Blueprint, Group, Limits, PreflightConfig, Site, StackConfig,
 };
 use castrum_config::stack::Stack;
+use castrum_config::stacks;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
 use castrum_model::os::Architecture;
@@ -173,6 +174,15 @@ impl Cluster {
         change(&mut capabilities);
         self.blueprint.sites.keys().map(|site| (site.clone(), capabilities.clone())).collect()
     }
+}
+
+/// A cluster of the built-in stack with this `pod-network.backend`, and without groups.
+pub fn kubernetes(backend: &str) -> Cluster {
+    let mut config = StackConfig::default();
+    config.settings.insert("pod-network".to_owned(), [("backend".to_owned(), json!(backend))].into());
+
+    let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("a valid stack");
+    Cluster::new(stack.without_disabled(&config)).set("pod-network", "backend", json!(backend))
 }
 
 /// A fake 1 MB artifact whose digest is derived from `name`.

@@ -2,14 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use castrum_config::blueprint::StackConfig;
-use castrum_config::stack::Stack;
-use castrum_config::stacks;
 use castrum_model::names::Role;
 use castrum_planner::plan::Progress;
 use castrum_provider_sim::{Settings, SimEventKind};
 
-use crate::cluster::Cluster;
+use crate::cluster::kubernetes;
 use crate::harness::{Harness, on_sim};
 
 /// The effects of the `apply` that adds the agent.
@@ -24,10 +21,10 @@ pub struct ScaleOut {
 }
 
 /// Creates a cluster of `nodes` nodes, of which three are masters and two are public agents, and adds one agent.
-pub fn add_one_agent(nodes: u32) -> ScaleOut {
-    let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("a valid stack");
+/// `backend` is that of the pod network.
+pub fn add_one_agent(nodes: u32, backend: &str) -> ScaleOut {
     let agents = nodes - 5;
-    let cluster = Cluster::new(stack.without_disabled(&StackConfig::default()))
+    let cluster = kubernetes(backend)
         .group("masters", Role::Master, 3)
         .group("public", Role::PublicAgent, 2)
         .group("agents", Role::Agent, agents)

@@ -190,7 +190,7 @@ fn report_of<'a>(node_state: &NodeState<'a>) -> Option<&'a Report> {
 fn pending_problem(draft: &Draft<'_>, list: &PeerList, node: &NodeName, report: &Report) -> Option<String> {
     if report.serial < list.serial {
         return Some(
-            "the node has an older list of peers; it gets the list from port 6457/tcp of the masters"
+            "the node has not applied the newest list of peers, which it gets from the masters' port 6457/tcp"
                 .to_owned(),
         );
     }

@@ -13,7 +13,7 @@ use nftables::batch::Batch;
 use nftables::expr::{
     CT, Expression, Meta, MetaKey, NamedExpression, Payload, PayloadField, Prefix, SetItem,
 };
-use nftables::helper::{self, DEFAULT_NFT, NftablesError};
+use nftables::helper::{self, DEFAULT_ARGS, DEFAULT_NFT, NftablesError};
 use nftables::schema::{
     self, Chain, Element, NfListObject, NfObject, Nftables, Rule, Set, SetFlag, SetType, SetTypeValue,
 };
@@ -189,7 +189,9 @@ impl Table {
             None => desired.transaction(),
         };
 
-        helper::apply_ruleset_async(&transaction).await.map_err(nft_error)?;
+        // The library writes this statement as a string, but nft expects an object.
+        let json = serde_json::to_string(&transaction)?.replace(r#""notrack""#, r#"{"notrack":null}"#);
+        helper::apply_ruleset_raw_async(&json, DEFAULT_NFT, DEFAULT_ARGS).await.map_err(nft_error)?;
         self.listing = desired.list_from_kernel().await?;
         self.applied = Some(desired);
         Ok(false)

@@ -84,6 +84,8 @@ struct Tunnel<'a> {
     keys: Keys,
     saved: Saved,
     table: Table,
+    /// The serial of the last list that was put into effect completely.
+    applied_serial: u64,
     report: Option<Report>,
     was_connected: bool,
 }
@@ -127,13 +129,15 @@ impl Tunnel<'_> {
         if list.is_active {
             routes::ensure(&self.netlink, index, args.address, &topology.routes).await?;
         }
+
+        self.applied_serial = list.serial;
         self.saved.update_endpoints(endpoints)
     }
 
     fn write_report(&mut self) -> Result<()> {
         let report = Report {
             public_key: self.keys.newest().clone(),
-            serial: self.saved.list.serial,
+            serial: self.applied_serial,
             paths: self.prober.findings(),
         };
         if self.report.as_ref() != Some(&report) {
@@ -207,6 +211,7 @@ pub async fn run(args: Args) -> Result<()> {
         prober: &prober,
         saved,
         table,
+        applied_serial: 0,
         report: None,
         was_connected: false,
     };

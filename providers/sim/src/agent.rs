@@ -10,6 +10,7 @@ use castrum_model::availability::{Availability, DecommissionProgress, Decommissi
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
+use castrum_model::wireguard;
 
 use crate::audit::{SimEvent, SimEventKind};
 use crate::events::{EventQueue, NodeEvent};
@@ -429,6 +430,10 @@ impl NodeContext<'_> {
                 Some(round) => core.write_status(round, status, now),
                 None => status.blobs.clone_from(&files.blobs),
             }
+
+            // The simulated network needs no tunnel, so a node counts as having every list.
+            let has_tunnel = status.components.contains_key(wireguard::COMPONENT);
+            status.wireguard = has_tunnel.then(|| wireguard::Report::assumed(&status.node, u64::MAX));
         });
         if !changed || run.report_scheduled {
             return;

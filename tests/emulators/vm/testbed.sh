@@ -300,6 +300,12 @@ EOF
     VIRTUALBMC_CONFIG=bmc/vbmc.conf "$python" -m virtualbmc.cmd.vbmcd --foreground &>logs/ipmi.log &
 
     await sushy-tools is_listening 8443
+    # sushy-tools sets up its drivers during the first request for a system, and may fail a second one that arrives meanwhile.
+    if ((${#servers[@]})); then
+        echo "user = admin:$(<bmc/password)" >bmc/curl.conf
+        await sushy-tools curl --fail --insecure --noproxy "*" --config bmc/curl.conf \
+            https://127.0.0.1:8443/redfish/v1/Systems/00000000-0000-4000-8000-000000000001
+    fi
     for index in "${!servers[@]}"; do await virtualbmc is_listening $((6231 + index)); done
 }
 

@@ -48,3 +48,4 @@ mod small_groups;
 mod suite_runner;
 mod upgrade_order;
 mod waits;
+mod wireguard;

@@ -17,6 +17,7 @@ fn add_demo(world: &TestCluster) {
     world.set("software", demo["software"].clone());
     world.set("sites.cloud.settings.cidr", json!("10.78.0.0/16"));
     world.set("rollout.minReady", json!("3s"));
+    world.set("stack.settings.security.namespaces.default.placement", json!("any"));
     for unused in ["admin-router", "alertmanager", "node-exporter", "prometheus"] {
         world.set(&format!("stack.settings.{unused}.enabled"), json!(false));
     }

@@ -180,7 +180,6 @@ fn lost_rules_let_no_clear_text_out(world: &TestCluster, hosts: &ExistingHosts) 
 }
 
 fn move_keeps_rows_and_secrets(world: &TestCluster, layout: &Value, ingress: &dyn Fn() -> String) {
-    set_layout(world, layout);
     // The writer's statements pass only the API. Requests to this Service cross the internet for as long as both sites have nodes.
     world.apply_object(&json!({
         "apiVersion": "v1",
@@ -188,6 +187,10 @@ fn move_keeps_rows_and_secrets(world: &TestCluster, layout: &Value, ingress: &dy
         "metadata": { "name": "canary" },
         "spec": { "selector": { "app": "canary" }, "ports": [{ "port": 8080 }] },
     }));
+
+    set_layout(world, layout);
+    let status = world.start(&["status"]).wait(APPLY_TIMEOUT);
+    assert_printed(&status, &["3 of 3 nodes healthy"]);
 
     let capture = Capture::start(world);
     assert_keeps_acknowledged_rows(world, || {

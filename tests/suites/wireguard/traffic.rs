@@ -14,8 +14,12 @@ pub fn start_servers(world: &TestCluster) {
         "cd /tmp; busybox yes {CANARY} | busybox head -n 20000 >large; echo {CANARY} >small; echo serving
          exec busybox httpd -f -p 8080"
     );
-    let container =
-        json!({ "name": "web", "image": SYSTEM_IMAGE, "command": ["busybox", "sh", "-c", script] });
+    let container = json!({
+        "name": "web",
+        "image": SYSTEM_IMAGE,
+        "command": ["busybox", "sh", "-c", script],
+        "volumeMounts": [{ "name": "files", "mountPath": "/tmp" }],
+    });
     let labels = json!({ "app": "canary" });
     world.apply_object(&json!({
         "apiVersion": "apps/v1",
@@ -29,6 +33,7 @@ pub fn start_servers(world: &TestCluster) {
                     "tolerations": [{ "operator": "Exists", "effect": "NoSchedule" }],
                     "terminationGracePeriodSeconds": 1,
                     "containers": [container],
+                    "volumes": [{ "name": "files", "emptyDir": {} }],
                 },
             },
         },
@@ -82,7 +87,7 @@ impl Server {
 }
 
 pub fn all_pods_reach_each_other(world: &TestCluster) {
-    poll_until(SETTLE_TIMEOUT, "downloads between all pods", || {
+    poll_until(Duration::from_mins(2), "downloads between all pods", || {
         let servers = servers(world);
         let all: Vec<_> = servers.iter().collect();
         servers

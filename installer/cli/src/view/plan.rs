@@ -340,12 +340,12 @@ fn describe(step: &Step, tracker: &mut Tracker<'_>) -> (char, LineKind, String) 
             );
             ('~', LineKind::Members(summary), component.to_string())
         }
-        Action::SetPeers { list, .. } => {
+        Action::SetPeers { .. } => {
             let what = match step.reason {
-                StepReason::TunnelTested => "move all traffic between nodes into WireGuard".to_owned(),
-                _ => format!("WireGuard peers: {}", counted(list.nodes.len(), "node")),
+                StepReason::TunnelTested => "move all traffic between nodes into WireGuard",
+                _ => "WireGuard peers",
             };
-            ('~', LineKind::Peers, what)
+            ('~', LineKind::Peers, what.to_owned())
         }
         Action::EndRestore { component, .. } => ('~', LineKind::EndRestore, component.to_string()),
         Action::Renew { node, .. } => ('~', LineKind::Renew, node.to_string()),

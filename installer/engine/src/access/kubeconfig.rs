@@ -303,6 +303,8 @@ async fn api_hosts(context: &Context, record: &ClusterRecord) -> Result<Vec<Stri
     }
 
     let (desired, observed) = context.observe_sites(record).await?;
+    // The masters of a group with a new site are still on their old machines.
+    let desired = desired.adjusted_to(&observed);
     let balancers = desired.resources.iter().filter_map(|(path, resource)| {
         let ResourceSpec::LoadBalancer(balancer) = resource else { return None };
         let serves_api = balancer.role == Role::Master

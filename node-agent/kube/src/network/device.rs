@@ -128,8 +128,10 @@ fn has_tunnel_source(link: &LinkMessage, local: Ipv4Addr) -> bool {
 
 async fn ensure_addresses(netlink: &Handle, device: u32, own: Ipv4Addr, dns_service: Ipv4Addr) -> Result<()> {
     let assigned = addresses(netlink).await?;
-    for stale in assigned.iter().filter(|message| message.header.index == device && !is_address(message, own))
-    {
+    let is_routable = |message: &&AddressMessage| {
+        message.header.index == device && message.header.scope != AddressScope::Host
+    };
+    for stale in assigned.iter().filter(is_routable).filter(|message| !is_address(message, own)) {
         netlink.address().del(stale.clone()).execute().await?;
     }
 

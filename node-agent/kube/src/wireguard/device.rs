@@ -111,7 +111,9 @@ impl Device {
         if attributes.join("tun_flags").exists() {
             tracing::info!("the kernel has no WireGuard, so wireguard-go carries the traffic");
             let mut command = Command::new(self.programs.join("wireguard-go"));
-            return match command.args(["--foreground", DEVICE]).kill_on_drop(true).status().await {
+            // Unlike `--foreground`, the variable also hides a banner that says that the kernel has WireGuard.
+            command.arg(DEVICE).env("WG_PROCESS_FOREGROUND", "1");
+            return match command.kill_on_drop(true).status().await {
                 Ok(status) => anyhow!("wireguard-go has ended with {status}"),
                 Err(error) => Error::from(error).context("failed to start wireguard-go"),
             };

@@ -28,6 +28,8 @@ pub const UNDERLAY_PORTS: [Port; 3] = [
     Port { number: peers::PORT, protocol: Protocol::Tcp },
 ];
 
+/// The interfaces whose packets no other machine can read or forge.
+const INSIDE_INTERFACES: [&str; 3] = [DEVICE, "veth*", "lo"];
 /// Before connection tracking (nft(8), "Standard priority names").
 const RAW_PRIORITY: i32 = -300;
 /// After connection tracking, and before the stack's firewall.
@@ -43,7 +45,7 @@ pub(super) fn desired(list: &PeerList, args: &Args) -> Ruleset {
     table.set("nodes", others.map(Into::into));
 
     add_forwarding(&mut table);
-    add_inbound(&mut table);
+    add_inbound(&mut table, args);
     add_outbound(&mut table, args);
     table
 }
@@ -75,7 +77,7 @@ fn add_forwarding(table: &mut Ruleset) {
     }
 }
 
-fn add_inbound(table: &mut Ruleset) {
+fn add_inbound(table: &mut Ruleset, args: &Args) {
     let chain = "prerouting";
     table.base_chain(chain, NfChainType::Filter, NfHook::Prerouting, MARK_PRIORITY);
     // During the switch, a peer may open a connection outside the tunnel, and continue it inside.
@@ -83,7 +85,10 @@ fn add_inbound(table: &mut Ruleset) {
     table
         .rule(chain, [is_outside(), is_from_tunnel(), is(connection("direction"), text("original")), unmark]);
     table.rule(chain, route_reply_outside());
-    table.rule(chain, [is_from_tunnel(), ACCEPT]);
+    for interface in INSIDE_INTERFACES {
+        table.rule(chain, [is(meta(MetaKey::Iifname), text(interface)), ACCEPT]);
+    }
+    table.rule(chain, [is(source(), prefix(args.pod_cidr)), DROP]);
     table.rule(chain, [is_not(source(), text("@nodes")), ACCEPT]);
     table.rule(chain, [is(meta(MetaKey::L4proto), number(VRRP)), ACCEPT]);
 
@@ -101,7 +106,7 @@ fn add_outbound(table: &mut Ruleset, args: &Args) {
 
     let chain = "postrouting";
     table.base_chain(chain, NfChainType::Filter, NfHook::Postrouting, LAST_PRIORITY);
-    for interface in [DEVICE, "veth*", "lo"] {
+    for interface in INSIDE_INTERFACES {
         table.rule(chain, [is(meta(MetaKey::Oifname), text(interface)), ACCEPT]);
     }
     table.rule(chain, [is(destination(), prefix(args.pod_cidr)), DROP]);

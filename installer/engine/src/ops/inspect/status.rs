@@ -110,6 +110,11 @@ pub async fn inspect(
     let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
     let mut plan = plan.with_class(ErrorClass::InvalidBlueprint)?;
     WaitTracker::from_journal(&events).track(&mut plan);
+
+    // Until a move begins, the nodes run in their old site. In the new one, they would look like lost machines.
+    if record.clone().begin_site_moves(&context.blueprint) {
+        preview.desired = preview.desired.adjusted_to(&preview.observed).into_owned();
+    }
     Ok(Inspection { preview, plan, record, is_running, api: ObservedApi::Skipped, backups: None })
 }
 
