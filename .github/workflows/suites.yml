@@ -34,6 +34,7 @@ jobs:
           # The OpenStack testbed needs root.
           - { suite: clouds-boot, wrapper: tests/scripts/as-root.sh }
           - { suite: openstack, wrapper: tests/scripts/as-root.sh }
+          - { suite: wireguard, wrapper: tests/scripts/as-root.sh }
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         # The suite `upgrade` builds an earlier commit.

@@ -130,10 +130,10 @@ impl<'a> ClusterContext<'a> {
         (Cow::Owned(members.collect()), existing)
     }
 
-    /// Whether `node` is being removed from the members of `name`.
-    fn is_leaving(&self, name: &ComponentName, node: &NodeContext<'_>) -> bool {
-        let change = self.member_lists.and_then(|lists| lists.get(name)?.change.as_ref());
-        change.is_some_and(|change| change.kind == MemberChange::Remove && change.node == *node.name)
+    /// The node that is being removed from the members of `name`.
+    fn leaving_member(&self, name: &ComponentName) -> Option<&NodeName> {
+        let change = self.member_lists?.get(name)?.change.as_ref()?;
+        (change.kind == MemberChange::Remove).then_some(&change.node)
     }
 }
 

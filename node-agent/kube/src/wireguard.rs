@@ -107,8 +107,9 @@ impl Tunnel<'_> {
     async fn configure(&mut self) -> Result<()> {
         let args = self.args;
         let list = &self.saved.list;
+        let pod_ranges = pod_ranges::read();
         if list.is_active {
-            self.table.ensure(rules::desired(list, args)).await?;
+            self.table.ensure(rules::desired(list, &pod_ranges, args)).await?;
         }
 
         let own = list.nodes.get(&args.node).and_then(|own| own.key.as_ref());
@@ -124,7 +125,7 @@ impl Tunnel<'_> {
         let index = self.device.ensure_link(&self.netlink, mtu).await?;
         self.prober.follow(list, &args.node, mtu);
 
-        let topology = Topology::new(list, &args.node, &pod_ranges::read(), &self.prober.paths());
+        let topology = Topology::new(list, &args.node, &pod_ranges, &self.prober.paths());
         let endpoints = self.device.ensure_peers(&self.keys, &topology.peers, &self.saved.endpoints).await?;
         if list.is_active {
             routes::ensure(&self.netlink, index, args.address, &topology.routes).await?;
@@ -193,7 +194,7 @@ pub async fn run(args: Args) -> Result<()> {
     let saved = Saved::read();
     let mut table = Table::new(controller.trigger());
     if saved.list.is_active {
-        table.ensure(rules::desired(&saved.list, &args)).await?;
+        table.ensure(rules::desired(&saved.list, &pod_ranges::read(), &args)).await?;
     }
     notify_ready()?;
 

@@ -43,4 +43,5 @@ stack:
     ingress: { enabled: false }
     log-server: { enabled: false }
     node-exporter: { enabled: false }
+    pod-network: { backend: wireguard }
     prometheus: { enabled: false }

@@ -32,6 +32,7 @@ fn kubernetes_on_a_powered_off_server_runs_postgresql_and_enforces_limits() {
         &[
             setup("apply", &assert_becomes_healthy),
             scenario("PostgreSQL", &postgresql_answers_on_the_server),
+            scenario("WireGuard", &server_uses_the_kernels_wireguard),
             scenario("seccomp and memory limit", &containers_have_seccomp_and_a_memory_limit),
             scenario("PID limit", &pods_have_a_pid_limit),
             scenario("reserved memory", &memory_is_reserved_for_the_system),
@@ -44,6 +45,15 @@ fn postgresql_answers_on_the_server(world: &TestCluster) {
     world.await_field("pod/db-0", "{.spec.nodeName}", "agents-1");
     let sql = "CREATE TABLE answers AS SELECT 6 * 7; TABLE answers";
     assert_eq!(world.kubectl(&["exec", "db-0", "--", "psql", "-qtAc", sql]).trim(), "42");
+}
+
+/// The master shares this machine's kernel, so it may run wireguard-go at the other end.
+fn server_uses_the_kernels_wireguard(world: &TestCluster) {
+    let device = ssh(world, "agents-1", "cat /sys/class/net/castrum-wg/uevent");
+    assert!(device.contains("DEVTYPE=wireguard"), "{device}");
+
+    let received = ssh(world, "agents-1", "cat /sys/class/net/castrum-wg/statistics/rx_bytes");
+    assert!(received.trim().parse::<u64>().expect("a number") > 100_000, "{received}");
 }
 
 fn containers_have_seccomp_and_a_memory_limit(world: &TestCluster) {

@@ -178,7 +178,7 @@ fn blocked_udp_is_named_and_avoided(world: &TestCluster, sites: &Sites) {
 }
 
 fn low_mtu_is_named(world: &TestCluster, sites: &Sites) {
-    await_status(world, "WireGuard limits its packets to 1400 bytes");
+    await_status(world, "WireGuard limits its packets to 1388 bytes");
 
     sites.office.on_router("nft add rule router faults meta l4proto udp meta length gt 1200 drop");
     let status = await_status(world, "is too low");
@@ -234,7 +234,7 @@ fn removed_node_is_cut_off(world: &TestCluster, sites: &Sites) {
     };
     assert_eq!([0, 1, 2].map(reaches), [true; 3]);
 
-    sites.home.hosts.exec(2, "systemctl mask --now ssh.service ssh.socket; pkill sshd || true");
+    sites.home.hosts.exec(2, "systemctl mask --now ssh.service ssh.socket");
     world.set("groups.home", sites.home.group(&[1]));
     apply(world);
 

@@ -63,7 +63,8 @@ pub fn servers(world: &TestCluster) -> Vec<Server> {
 }
 
 pub fn server_on(world: &TestCluster, node: &str) -> Server {
-    servers(world).into_iter().find(|server| server.node == node).expect("the node has a server")
+    // A cloud puts a prefix before the name.
+    servers(world).into_iter().find(|server| server.node.ends_with(node)).expect("the node has a server")
 }
 
 impl Server {

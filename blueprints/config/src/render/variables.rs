@@ -110,7 +110,12 @@ pub(super) fn for_node(
         variables["existing"] = existing.into();
     }
     if prepared.read.contains("leaving") {
-        variables["leaving"] = cluster.is_leaving(name, node).into();
+        variables["leaving"] = (cluster.leaving_member(name) == Some(node.name)).into();
+    }
+    if prepared.read.contains("leavingMember") {
+        let leaving = cluster.leaving_member(name);
+        let declared = cluster.all.iter().find(|other| Some(other.name) == leaving);
+        variables["leavingMember"] = declared.map(NodeContext::value).into();
     }
     variables
 }

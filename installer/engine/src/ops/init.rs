@@ -1,5 +1,7 @@
 //! Derives the smallest blueprint that fits a list of existing hosts.
 
+mod sites;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -54,7 +56,8 @@ pub async fn blueprint_for_hosts(
             host_key: None,
             node_name: None,
         };
-        let host = Box::pin(SurveyedHost::read(&options, machine, trusts)).await?;
+        let mut host = Box::pin(SurveyedHost::read(&options, machine, trusts)).await?;
+        host.machine.public_address = sites::public_address(&host).await;
 
         if let Some(index) = hosts.iter().position(|other| other.identity == host.identity) {
             let text = format!("`{}` and `{target}` are the same host", targets[index]);
@@ -88,11 +91,26 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
         }
     }
 
-    let master_count = move_masters_first(&mut hosts);
-    let name = scalar(name.as_str());
-    let mut lines =
-        vec![format!("apiVersion: castrum/v1\nname: {name}\nsites:\n  rented: {{ {site} }}\ngroups:")];
-    let (masters, agents) = hosts.split_at(master_count);
+    let is_split = needs_wireguard && sites::are_needed(&hosts);
+    hosts.sort_by_key(|host| is_split && !sites::is_on_internet(host));
+    let candidates = hosts.iter().filter(|host| !is_split || sites::is_on_internet(host)).count();
+    let master_count = move_masters_first(&mut hosts[..candidates]);
+    for (index, host) in hosts.iter_mut().enumerate() {
+        let machine = &mut host.machine;
+        // `address` serves if it is no name.
+        let is_needed = is_split && index < master_count && machine.address.parse::<Ipv4Addr>().is_err();
+        machine.public_address = machine.public_address.filter(|_| is_needed);
+    }
+
+    let site_names =
+        if is_split { sites::names(&hosts) } else { vec![sites::RENTED.to_owned(); hosts.len()] };
+    let mut lines = vec![format!("apiVersion: castrum/v1\nname: {}\nsites:", scalar(name.as_str()))];
+    lines.extend(site_names.iter().unique().map(|name| format!("  {name}: {{ {site} }}")));
+    lines.push("groups:".to_owned());
+
+    let placed: Vec<_> =
+        site_names.iter().map(|name| is_split.then_some(name.as_str())).zip(&hosts).collect();
+    let (masters, agents) = placed.split_at(master_count);
     lines.extend(groups(Role::Master, masters));
     lines.extend(groups(Role::Agent, agents));
 
@@ -154,17 +172,24 @@ fn private_addresses(hosts: &[SurveyedHost]) -> Option<Vec<Ipv4Addr>> {
         .min_by_key(|found| first.own_address != Some(IpAddr::V4(found[0])))
 }
 
-/// The entries of `groups` for the hosts of one role, with one group for each architecture.
-fn groups(role: Role, hosts: &[SurveyedHost]) -> Vec<String> {
-    let mut by_architecture: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for host in hosts {
-        by_architecture.entry(host.architecture).or_default().push(machine_entry(&host.machine));
+/// The entries of `groups` for the hosts of one role, with one group for each site and architecture. A host has a site only if
+/// there are several.
+fn groups(role: Role, hosts: &[(Option<&str>, &SurveyedHost)]) -> Vec<String> {
+    let mut by_kind: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (site, host) in hosts {
+        by_kind.entry((*site, host.architecture)).or_default().push(machine_entry(&host.machine));
     }
 
-    let base = if role == Role::Master { "servers" } else { "agents" };
-    let entries = by_architecture.iter().enumerate().map(|(index, (architecture, machines))| {
-        let name = if index == 0 { base.to_owned() } else { format!("{base}-{architecture}") };
+    let entries = by_kind.iter().map(|((site, architecture), machines)| {
+        let mut name = vec![if role == Role::Master { "servers" } else { "agents" }.to_owned()];
+        name.extend(site.filter(|site| *site != sites::RENTED).map(str::to_owned));
+        if by_kind.keys().any(|(other_site, other)| other_site == site && other < architecture) {
+            name.push(architecture.to_string());
+        }
+        let name = name.join("-");
+
         let mut fields = vec![format!("role: {}", role.as_str())];
+        fields.extend(site.map(|site| format!("site: {site}")));
         if !architecture.is_default() {
             fields.push(format!("architecture: {architecture}"));
         }
@@ -180,6 +205,7 @@ fn groups(role: Role, hosts: &[SurveyedHost]) -> Vec<String> {
 fn machine_entry(machine: &ExistingMachine) -> String {
     let mut fields = vec![format!("address: {}", scalar(&machine.address))];
     fields.extend(machine.private_address.map(|address| format!("privateAddress: {address}")));
+    fields.extend(machine.public_address.map(|address| format!("publicAddress: {address}")));
     fields.extend(machine.port.map(|port| format!("port: {port}")));
     fields.extend(machine.user.as_ref().map(|user| format!("user: {}", scalar(user))));
     fields.extend(machine.host_key.as_ref().map(|key| format!("hostKey: {}", scalar(key))));
@@ -276,6 +302,46 @@ groups:
             "{text}"
         );
         assert!(!text.contains("wireguard"), "{text}");
+    }
+
+    /// A host whose only address is `own`, in a /24 network.
+    fn behind_nat(address: &str, own: [u8; 4]) -> SurveyedHost {
+        let mut host = host(own[3]);
+        host.machine.address = address.to_owned();
+        host.own_address = Some(own.into());
+        host.addresses = vec![own.into()];
+        host.routes = vec![Ipv4Net::new(own.into(), 24).unwrap().trunc()];
+        host
+    }
+
+    #[test]
+    fn hosts_behind_nat_get_sites_of_their_own_and_are_agents() {
+        let at_home = |number| behind_nat(&format!("192.168.1.{number}"), [192, 168, 1, number]);
+        let text = valid_blueprint(vec![at_home(10), at_home(11), host(1)]);
+
+        for part in [
+            "servers:\n    role: master\n    site: rented",
+            "agents-nat-1: { role: agent, site: nat-1, machines: [{ address: 192.168.1.10 }, { address: 192.168.1.11 }] }",
+            "backend: wireguard",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn master_behind_one_to_one_nat_states_its_public_address() {
+        let mut in_cloud = behind_nat("vm.example.org", [10, 9, 0, 5]);
+        in_cloud.machine.public_address = Some([198, 51, 100, 5].into());
+
+        let text = valid_blueprint(vec![host(1), host(2), in_cloud]);
+        assert!(text.contains("servers-nat-1:") && text.contains("publicAddress: 198.51.100.5"), "{text}");
+        assert!(!text.contains("role: agent"), "{text}");
+    }
+
+    #[test]
+    fn private_hosts_on_routed_networks_stay_in_one_site() {
+        let text = valid_blueprint(vec![behind_nat("a", [10, 1, 0, 5]), behind_nat("b", [10, 2, 0, 6])]);
+        assert!(text.contains("backend: wireguard") && !text.contains("site:"), "{text}");
     }
 
     #[test]

@@ -30,8 +30,11 @@ const SILENCE: Duration = Duration::from_secs(22);
 const SIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// A packet size counts as usable for this long after its last answer.
 const SIZE_MEMORY: Duration = Duration::from_secs(18);
-/// The MTUs that are tried below that of the device. They fit links of 1460, 1440, 1400 and 1340 bytes.
-const LOWER_MTUS: [u32; 4] = [1400, 1380, 1340, MIN_MTU];
+/// The MTU inside the tunnel on a link of 1460 bytes, which is GCP's default. Only a lower one is reported.
+const USUAL_MTU: u32 = 1392;
+/// The MTUs that are tried below that of the device. They fit links of 1460, 1440, 1400 and 1340 bytes. WireGuard pads packets
+/// to a multiple of 16 bytes (its paper, section 5.4.6).
+const LOWER_MTUS: [u32; 4] = [USUAL_MTU, 1376, 1328, MIN_MTU];
 const HEADER_BYTES: u32 = 28;
 /// The number of other agents of the own site that are probed.
 const NEIGHBOURS: usize = 4;
@@ -128,7 +131,10 @@ impl Target {
             return vec![fault];
         }
 
-        let low_mtu = self.mtu().filter(|mtu| *mtu < device_mtu).map(|mtu| PathCondition::LowMtu { mtu });
+        let low_mtu = self
+            .mtu()
+            .filter(|mtu| *mtu < device_mtu.min(USUAL_MTU))
+            .map(|mtu| PathCondition::LowMtu { mtu });
         let round_trip =
             self.round_trips.iter().min().filter(|_| self.round_trips.len() == ROUND_TRIP_SAMPLES);
         let slow = round_trip.filter(|time| self.carries_etcd && **time > MAX_ETCD_ROUND_TRIP).map(|time| {
@@ -411,7 +417,8 @@ mod tests {
 
         assert_eq!(probe(state, 10, 0, 1).await, [PathCondition::Untested]);
         assert_eq!(probe(state, 2, 1500, 1).await, []);
-        assert_eq!(probe(state, 25, 1350, 1).await, [PathCondition::LowMtu { mtu: 1340 }]);
+        assert_eq!(probe(state, 25, 1400, 1).await, []);
+        assert_eq!(probe(state, 25, 1350, 1).await, [PathCondition::LowMtu { mtu: 1328 }]);
         assert_eq!(probe(state, 25, 1000, 1).await, [PathCondition::DropsLargePackets]);
         assert_eq!(probe(state, 25, 0, 1).await, [PathCondition::Silent]);
         assert_eq!(probe(state, 25, 1500, 155).await, [PathCondition::Slow { round_trip_ms: 150 }]);

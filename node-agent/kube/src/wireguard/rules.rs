@@ -13,6 +13,7 @@ use nftables::stmt::{Match, Operator, Statement};
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::{Args, DEVICE, OUTSIDE_MARK, probes};
+use crate::network::pod_ranges::PodRanges;
 use crate::nft::{
     ACCEPT, DROP, Ruleset, assign, destination, field, has_state, is, is_not, meta, number, prefix, source,
     text,
@@ -39,10 +40,11 @@ const LAST_PRIORITY: i32 = 200;
 /// VRRP must use the link of the virtual address, and carries no data.
 const VRRP: u16 = 112;
 
-pub(super) fn desired(list: &PeerList, args: &Args) -> Ruleset {
+pub(super) fn desired(list: &PeerList, pod_ranges: &PodRanges, args: &Args) -> Ruleset {
     let mut table = Ruleset::new(NfFamily::IP, "castrum-wireguard");
     let others = list.nodes.values().map(|node| node.address).filter(|address| *address != args.address);
     table.set("nodes", others.map(Into::into));
+    table.set("own_pods", pod_ranges.get(&args.address).copied());
 
     add_forwarding(&mut table);
     add_inbound(&mut table, args);
@@ -55,6 +57,8 @@ fn add_forwarding(table: &mut Ruleset) {
     let next_hop = Fib { result: FibResult::Oifname, flags: [FibFlag::Daddr].into() };
     let is_relayed = is(Expression::Named(NamedExpression::Fib(next_hop)), text(DEVICE));
     table.base_chain("relay", NfChainType::Filter, NfHook::Prerouting, RAW_PRIORITY);
+    // The node's own range is routed to the device too, and has the address for its connections to other nodes' pods.
+    table.rule("relay", [is(destination(), text("@own_pods")), ACCEPT]);
     table.rule("relay", [is_from_tunnel(), is_relayed, Statement::Notrack]);
 
     // A pod's packet would get the node's address from NAT, and pass for a probe.
