@@ -345,6 +345,7 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("groups.NAME.ssh.key", "site: rack", "site: rack, ssh: { key: k }"),
         ("groups.NAME.machines[].address", "address: h", "address: i"),
         ("groups.NAME.machines[].privateAddress", "address: h", "address: h, privateAddress: 10.0.0.1"),
+        ("groups.NAME.machines[].publicAddress", "address: h", "address: h, publicAddress: 203.0.113.1"),
         ("groups.NAME.machines[].nodeName", "address: h", "address: h, nodeName: db"),
         ("groups.NAME.machines[].port", "address: h", "address: h, port: 23"),
         ("groups.NAME.machines[].user", "address: h", "address: h, user: me"),

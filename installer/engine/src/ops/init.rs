@@ -320,7 +320,7 @@ groups:
         let text = valid_blueprint(vec![at_home(10), at_home(11), host(1)]);
 
         for part in [
-            "servers:\n    role: master\n    site: rented",
+            "servers: { role: master, site: rented",
             "agents-nat-1: { role: agent, site: nat-1, machines: [{ address: 192.168.1.10 }, { address: 192.168.1.11 }] }",
             "backend: wireguard",
         ] {

@@ -39,6 +39,8 @@ const MARK_PRIORITY: i32 = -195;
 const LAST_PRIORITY: i32 = 200;
 /// VRRP must use the link of the virtual address, and carries no data.
 const VRRP: u16 = 112;
+/// For each direction of a connection, the bit of its mark which says that this direction has entered the tunnel.
+const TUNNELLED_MARKS: [(&str, u32); 2] = [("original", 0x400), ("reply", 0x800)];
 
 pub(super) fn desired(list: &PeerList, pod_ranges: &PodRanges, args: &Args) -> Ruleset {
     let mut table = Ruleset::new(NfFamily::IP, "castrum-wireguard");
@@ -86,8 +88,7 @@ fn add_inbound(table: &mut Ruleset, args: &Args) {
     table.base_chain(chain, NfChainType::Filter, NfHook::Prerouting, MARK_PRIORITY);
     // During the switch, a peer may open a connection outside the tunnel, and continue it inside.
     let unmark = assign(connection("mark"), masked(connection("mark"), !OUTSIDE_MARK));
-    table
-        .rule(chain, [is_outside(), is_from_tunnel(), is(connection("direction"), text("original")), unmark]);
+    table.rule(chain, [is_outside(), is_from_tunnel(), has_direction("original"), unmark]);
     table.rule(chain, route_reply_outside());
     for interface in INSIDE_INTERFACES {
         table.rule(chain, [is(meta(MetaKey::Iifname), text(interface)), ACCEPT]);
@@ -110,15 +111,24 @@ fn add_outbound(table: &mut Ruleset, args: &Args) {
 
     let chain = "postrouting";
     table.base_chain(chain, NfChainType::Filter, NfHook::Postrouting, LAST_PRIORITY);
+    for (direction, bit) in TUNNELLED_MARKS {
+        let enters_tunnel = is(meta(MetaKey::Oifname), text(DEVICE));
+        table.rule(chain, [enters_tunnel, has_direction(direction), set_bit(connection("mark"), bit)]);
+    }
     for interface in INSIDE_INTERFACES {
         table.rule(chain, [is(meta(MetaKey::Oifname), text(interface)), ACCEPT]);
+    }
+
+    // A removed node has no route into the tunnel, but its connections may still be open.
+    for (direction, bit) in TUNNELLED_MARKS {
+        table.rule(chain, [has_direction(direction), has_mark(bit), DROP]);
     }
     table.rule(chain, [is(destination(), prefix(args.pod_cidr)), DROP]);
     table.rule(chain, [is_not(destination(), text("@nodes")), ACCEPT]);
     table.rule(chain, [is(meta(MetaKey::L4proto), number(VRRP)), ACCEPT]);
 
     mark_ports(table, chain);
-    table.rule(chain, [is(connection("direction"), text("reply")), is_outside(), ACCEPT]);
+    table.rule(chain, [has_direction("reply"), is_outside(), ACCEPT]);
     table.rule(chain, [DROP]);
 }
 
@@ -133,7 +143,7 @@ fn mark_ports(table: &mut Ruleset, chain: &str) {
 }
 
 fn route_reply_outside() -> [Statement<'static>; 3] {
-    [is_outside(), is(connection("direction"), text("reply")), mark(meta(MetaKey::Mark))]
+    [is_outside(), has_direction("reply"), mark(meta(MetaKey::Mark))]
 }
 
 fn is_from_tunnel() -> Statement<'static> {
@@ -141,11 +151,23 @@ fn is_from_tunnel() -> Statement<'static> {
 }
 
 fn is_outside() -> Statement<'static> {
-    is_not(masked(connection("mark"), OUTSIDE_MARK), Expression::Number(0))
+    has_mark(OUTSIDE_MARK)
+}
+
+fn has_mark(bit: u32) -> Statement<'static> {
+    is_not(masked(connection("mark"), bit), Expression::Number(0))
+}
+
+fn has_direction(direction: &str) -> Statement<'static> {
+    is(connection("direction"), text(direction))
 }
 
 fn mark(key: Expression<'static>) -> Statement<'static> {
-    let marked = BinaryOperation::OR(vec![key.clone(), Expression::Number(OUTSIDE_MARK)]);
+    set_bit(key, OUTSIDE_MARK)
+}
+
+fn set_bit(key: Expression<'static>, bit: u32) -> Statement<'static> {
+    let marked = BinaryOperation::OR(vec![key.clone(), Expression::Number(bit)]);
     assign(key, Expression::BinaryOperation(Box::new(marked)))
 }
 
