@@ -1,6 +1,7 @@
 //! The HTTPS server through which a master gives other nodes a limited view of the API. RBAC can limit neither the
 //! fields of an object nor the items of a list.
 
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use kube::Client;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
@@ -84,7 +85,11 @@ pub async fn accept_tls_from<F: Future<Output = Result<()>> + Send + 'static>(
     acceptor: &TlsAcceptor,
     respond: impl FnOnce(TlsStream<TcpStream>) -> F + Clone + Send + 'static,
 ) -> Result<()> {
+    /// Beyond this, the oldest handshake ends, because each can hold 64 KiB for a client without a certificate.
+    const MAX_HANDSHAKES: usize = 1024;
+
     let mut connections = JoinSet::new();
+    let mut handshakes: VecDeque<oneshot::Sender<()>> = VecDeque::new();
     loop {
         // The client reports a failed connection.
         while connections.try_join_next().is_some() {}
@@ -94,10 +99,23 @@ pub async fn accept_tls_from<F: Future<Output = Result<()>> + Send + 'static>(
             continue;
         };
 
+        handshakes.retain(|handshake| !handshake.is_closed());
+        if handshakes.len() == MAX_HANDSHAKES {
+            handshakes.pop_front();
+        }
+        let (keep, evicted) = oneshot::channel();
+        handshakes.push_back(keep);
+
         let _ = socket.set_nodelay(true);
         let handshake = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket));
+        let handshake = async move {
+            tokio::select! {
+                stream = handshake => Ok(stream??),
+                _ = evicted => Err(anyhow::anyhow!("too many clients are in their handshake")),
+            }
+        };
         let respond = respond.clone();
-        connections.spawn(async move { respond(handshake.await??).await });
+        connections.spawn(async move { respond(handshake.await?).await });
     }
 }
 

@@ -65,6 +65,9 @@ pub struct Args {
     peers: peers::PeerArgs,
 }
 
+/// The first and last source port for NAT into the tunnel. A reply to a port that stays outside the tunnel would be lost.
+pub const NAT_PORTS: [u16; 2] = [10_000, PORT - 1];
+
 /// Whether the tunnel carries this node's traffic.
 pub fn is_active() -> bool {
     Saved::read().list.is_active
@@ -128,7 +131,7 @@ impl Tunnel<'_> {
         let topology = Topology::new(list, &args.node, &pod_ranges, &self.prober.paths());
         let endpoints = self.device.ensure_peers(&self.keys, &topology.peers, &self.saved.endpoints).await?;
         if list.is_active {
-            routes::ensure(&self.netlink, index, args.address, &topology.routes).await?;
+            routes::ensure(&self.netlink, index, args, &topology.routes).await?;
         }
 
         self.applied_serial = list.serial;

@@ -70,10 +70,12 @@ fn set_layout(world: &TestCluster, layout: &Value) {
 }
 
 /// Ends the capture. The rented servers may have exchanged nothing with other nodes but the tunnel and the two ports for joining.
+/// A refused connection does not count, because a stale list of targets may still name a host that is no longer a node.
 fn assert_no_clear_text(capture: Capture) {
     let filter = format!(
         "(tcp or udp) and net {RENTED_RANGE} and not (host {ADMIN_ADDRESS} or host 203.0.113.1) \
-         and not (udp port 51820 or tcp port 7443 or tcp port 6457 or port 53 or port 123 or ip[6:2] & 0x1fff != 0)"
+         and not (udp port 51820 or tcp port 7443 or tcp port 6457 or port 53 or port 123 or ip[6:2] & 0x1fff != 0) \
+         and not (tcp and tcp[tcpflags] & (tcp-syn | tcp-rst) != 0)"
     );
     let (has_canary, packets) = capture.finish(CANARY, &filter);
     assert!(!has_canary && packets.is_empty(), "canary: {has_canary}\n{packets}");
@@ -135,6 +137,8 @@ fn switch_restarts_no_pod(world: &TestCluster) {
             &switched,
             &["stalls for a few seconds", "move all traffic between nodes into WireGuard"],
         );
+        // The switch takes only seconds, and the writer must also go on after it.
+        std::thread::sleep(std::time::Duration::from_secs(10));
     });
 
     let capture = Capture::start(world);

@@ -1,4 +1,4 @@
-//! Hands the pod ranges of the other nodes to the tunnel, which has no access to the API and starts before it.
+//! Hands the pod ranges of all nodes to the tunnel, which has no access to the API and starts before it.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,7 +9,7 @@ use anyhow::Result;
 use ipnet::Ipv4Net;
 use tokio::sync::Notify;
 
-use super::NetworkNode;
+use super::Network;
 use crate::peers::watch_file;
 use crate::status::replace_file;
 
@@ -23,8 +23,9 @@ pub fn read() -> PodRanges {
     serde_json::from_slice(&std::fs::read(FILE).unwrap_or_default()).unwrap_or_default()
 }
 
-pub(super) fn write(nodes: &[NetworkNode]) -> Result<()> {
-    let ranges: PodRanges = nodes.iter().map(|node| (node.address, node.range)).collect();
+pub(super) fn write(own_address: Ipv4Addr, network: &Network) -> Result<()> {
+    let others = network.peers.iter().map(|node| (node.address, node.range));
+    let ranges: PodRanges = others.chain([(own_address, network.own_range)]).collect();
     if ranges != read() {
         replace_file(Path::new(FILE), &serde_json::to_string(&ranges)?)?;
     }

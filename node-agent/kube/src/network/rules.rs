@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nftables::expr::{Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpression};
+use nftables::expr::{Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpression, Range};
 use nftables::stmt::{NAT, NATFlag, Statement};
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
@@ -49,6 +49,12 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
     // Masquerading would take the device's address in the pod network, but other nodes expect the node's address.
     let as_node = NAT { addr: Some(text(args.address)), ..nat.clone() };
     let is_tunnelled = is(meta(MetaKey::Oifname), text(wireguard::DEVICE));
+    let ports = Expression::Range(Box::new(Range { range: wireguard::NAT_PORTS.map(number) }));
+    for protocol in ["tcp", "udp"] {
+        let has_protocol = is(meta(MetaKey::L4proto), text(protocol));
+        let nat = Statement::SNAT(Some(NAT { port: Some(ports.clone()), ..as_node.clone() }));
+        table.rule("postrouting", [is_tunnelled.clone(), has_protocol, from_pod(), to_outside.clone(), nat]);
+    }
     table.rule("postrouting", [is_tunnelled, from_pod(), to_outside.clone(), Statement::SNAT(Some(as_node))]);
     table.rule("postrouting", [from_pod(), to_outside, Statement::Masquerade(Some(nat))]);
 

@@ -55,7 +55,7 @@ enum Message {
     Pong {
         sent_us: u64,
         serial: u64,
-        unheard: Vec<(usize, usize)>,
+        unreachable_nodes: Vec<(usize, usize)>,
     },
     Size {
         mtu: u32,
@@ -72,7 +72,7 @@ pub struct Path {
     /// The largest packet that passes inside the tunnel, in bytes.
     pub mtu: Option<u32>,
     /// For a master, the nodes that it exchanges packets with.
-    pub heard: BTreeSet<NodeName>,
+    pub reachable: BTreeSet<NodeName>,
 }
 
 struct Target {
@@ -86,7 +86,7 @@ struct Target {
     sizes_sent_at: Option<Instant>,
     sizes: BTreeMap<u32, Instant>,
     round_trips: VecDeque<Duration>,
-    heard: BTreeSet<NodeName>,
+    reachable: BTreeSet<NodeName>,
 }
 
 impl Target {
@@ -100,7 +100,7 @@ impl Target {
             sizes_sent_at: None,
             sizes: BTreeMap::new(),
             round_trips: VecDeque::new(),
-            heard: BTreeSet::new(),
+            reachable: BTreeSet::new(),
         }
     }
 
@@ -183,8 +183,8 @@ struct State {
     targets: BTreeMap<NodeName, Target>,
     /// The nodes that get this node's answers, with the time of their last ping and the MTU that they have measured.
     callers: BTreeMap<Ipv4Addr, (Instant, u32)>,
-    /// The result of [`Self::unheard`] in the last round.
-    unheard: Vec<(usize, usize)>,
+    /// The result of [`Self::unreachable_nodes`] in the last round.
+    unreachable_nodes: Vec<(usize, usize)>,
 }
 
 impl State {
@@ -193,7 +193,7 @@ impl State {
     }
 
     /// The runs of nodes that this one does not hear, as half-open ranges of positions. Only as many as fit into a small packet.
-    fn unheard(&self) -> Vec<(usize, usize)> {
+    fn unreachable_nodes(&self) -> Vec<(usize, usize)> {
         const MAX_RUNS: usize = 80;
         let mut runs: Vec<(usize, usize)> = Vec::new();
         for (position, _) in self.nodes.iter().enumerate().filter(|(_, (_, address))| !self.hears(*address)) {
@@ -211,14 +211,14 @@ impl State {
             let mtu = Some(self.callers.get(address)?.1.clamp(MIN_MTU.min(self.device_mtu), self.device_mtu));
             Some((
                 name.clone(),
-                Path { answers: self.hears(*address), fault: None, mtu, heard: BTreeSet::new() },
+                Path { answers: self.hears(*address), fault: None, mtu, reachable: BTreeSet::new() },
             ))
         });
         let targets = self.targets.iter().map(|(name, target)| {
-            let heard = target.heard.clone();
+            let reachable = target.reachable.clone();
             (
                 name.clone(),
-                Path { answers: target.answers(), fault: target.fault(), mtu: target.mtu(), heard },
+                Path { answers: target.answers(), fault: target.fault(), mtu: target.mtu(), reachable },
             )
         });
         callers.chain(targets).collect()
@@ -230,20 +230,27 @@ impl State {
         match message {
             Message::Ping { sent_us, mtu } => {
                 self.callers.extend(mtu.map(|mtu| (from, (Instant::now(), mtu))));
-                Some(Message::Pong { sent_us, serial: self.serial, unheard: self.unheard.clone() })
+                Some(Message::Pong {
+                    sent_us,
+                    serial: self.serial,
+                    unreachable_nodes: self.unreachable_nodes.clone(),
+                })
             }
-            Message::Pong { sent_us, serial, unheard } => {
+            Message::Pong { sent_us, serial, unreachable_nodes } => {
                 let target = target?;
                 target.record_answer(Duration::from_micros(now_us.saturating_sub(sent_us)));
                 if serial == self.serial && !self.is_master {
-                    let is_heard =
-                        |position| !unheard.iter().any(|&(start, end)| (start..end).contains(&position));
-                    let heard = self.nodes.iter().enumerate().filter(|(position, _)| is_heard(*position));
-                    target.heard = heard.map(|(_, (name, _))| name.clone()).collect();
+                    let is_reachable = |position| {
+                        !unreachable_nodes.iter().any(|&(start, end)| (start..end).contains(&position))
+                    };
+                    let reachable =
+                        self.nodes.iter().enumerate().filter(|(position, _)| is_reachable(*position));
+                    target.reachable = reachable.map(|(_, (name, _))| name.clone()).collect();
                 }
                 None
             }
-            Message::Size { mtu, .. } if mtu > self.device_mtu => None,
+            // A compromised peer must not shrink the packets to other nodes.
+            Message::Size { mtu, .. } if mtu > self.device_mtu || mtu < MIN_MTU.min(self.device_mtu) => None,
             Message::Size { mtu, is_answer: false } => Some(Message::Size { mtu, is_answer: true }),
             Message::Size { mtu, is_answer: true } => {
                 let target = target?;
@@ -305,7 +312,7 @@ impl Prober {
         if state.serial != list.serial {
             state.serial = list.serial;
             state.nodes = list.nodes.iter().map(|(name, node)| (name.clone(), node.address)).collect();
-            state.unheard = state.unheard();
+            state.unreachable_nodes = state.unreachable_nodes();
         }
         state.is_master = own.is_master();
         state.device_mtu = device_mtu;
@@ -343,7 +350,7 @@ impl Prober {
             }
 
             let state = &mut *self.state.borrow_mut();
-            state.unheard = if state.is_master { state.unheard() } else { Vec::new() };
+            state.unreachable_nodes = if state.is_master { state.unreachable_nodes() } else { Vec::new() };
             for target in state.targets.values_mut() {
                 for message in target.probes(self.now_us(), state.device_mtu) {
                     self.send(target.address, &message);
@@ -432,9 +439,9 @@ mod tests {
         for (number, mtu) in [(0, Some(1420)), (1, None), (3, Some(1420))] {
             master.receive([10, 0, 0, number].into(), Message::Ping { sent_us: 0, mtu }, 0);
         }
-        assert_eq!(master.unheard(), [(1, 3), (4, 5)]);
+        assert_eq!(master.unreachable_nodes(), [(1, 3), (4, 5)]);
 
         tokio::time::sleep(FAILOVER).await;
-        assert_eq!(master.unheard(), [(0, 5)]);
+        assert_eq!(master.unreachable_nodes(), [(0, 5)]);
     }
 }

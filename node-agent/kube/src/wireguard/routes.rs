@@ -2,6 +2,7 @@
 //!
 //! | priority | packets | action |
 //! |---|---|---|
+//! | 69 | those for pods | table 5182 |
 //! | 70 | those of the ports outside the tunnel, and marked replies | continue at 74 |
 //! | 71 | all others | table 5182: pods, and the nodes of other sites |
 //! | 72 | SSH | continue at 74 |
@@ -23,23 +24,29 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, Rule
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 
-use super::OUTSIDE_MARK;
 use super::rules::{SSH, UNDERLAY_PORTS};
 use super::topology::{Route, RouteKind};
+use super::{Args, OUTSIDE_MARK};
 
 const REMOTE_TABLE: u32 = 5182;
 const LOCAL_TABLE: u32 = 5183;
 /// The `ssh` provider deletes the rules from this priority to [`END`] when it releases a host.
+const PODS: u32 = START - 1;
 const START: u32 = 70;
 const END: u32 = START + 4;
 /// systemd-networkd deletes the rules and routes that it did not add, unless they have this protocol.
 const PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 
-pub async fn ensure(netlink: &Handle, device: u32, source: Ipv4Addr, routes: &BTreeSet<Route>) -> Result<()> {
-    ensure_routes(netlink, device, source, routes)
+pub(super) async fn ensure(
+    netlink: &Handle,
+    device: u32,
+    args: &Args,
+    routes: &BTreeSet<Route>,
+) -> Result<()> {
+    ensure_routes(netlink, device, args.address, routes)
         .await
         .context("failed to update the routes of the tunnel")?;
-    ensure_rules(netlink).await.context("failed to add the routing rules of the tunnel")
+    ensure_rules(netlink, args.pod_cidr).await.context("failed to add the routing rules of the tunnel")
 }
 
 async fn ensure_routes(
@@ -111,7 +118,7 @@ fn own_route(message: &RouteMessage) -> Option<(Ipv4Net, u32, u32)> {
 }
 
 /// In the order in which they must be added, so that the exceptions exist first.
-fn desired_rules() -> Vec<RuleMessage> {
+fn desired_rules(pod_cidr: Ipv4Net) -> Vec<RuleMessage> {
     let rule = |priority, action, mut attributes: Vec<RuleAttribute>| {
         let mut message = RuleMessage::default();
         message.header.family = AddressFamily::Inet;
@@ -144,12 +151,19 @@ fn desired_rules() -> Vec<RuleMessage> {
     rules.extend(bypass(START + 2, SSH));
     rules.push(rule(START + 1, RuleAction::ToTable, vec![RuleAttribute::Table(REMOTE_TABLE)]));
     rules.push(rule(START + 3, RuleAction::ToTable, vec![RuleAttribute::Table(LOCAL_TABLE)]));
+
+    // A pod may listen on a port that nodes use outside the tunnel.
+    let to_pods =
+        vec![RuleAttribute::Destination(pod_cidr.network().into()), RuleAttribute::Table(REMOTE_TABLE)];
+    let mut to_pods = rule(PODS, RuleAction::ToTable, to_pods);
+    to_pods.header.dst_len = pod_cidr.prefix_len();
+    rules.push(to_pods);
     rules
 }
 
-async fn ensure_rules(netlink: &Handle) -> Result<()> {
+async fn ensure_rules(netlink: &Handle, pod_cidr: Ipv4Net) -> Result<()> {
     let present: Vec<_> = netlink.rule().get(IpVersion::V4).execute().try_collect().await?;
-    for rule in desired_rules() {
+    for rule in desired_rules(pod_cidr) {
         let is_same =
             |other: &RuleMessage| rule.attributes.iter().all(|wanted| other.attributes.contains(wanted));
         if !present.iter().any(is_same) {

@@ -70,6 +70,12 @@ fn add_forwarding(table: &mut Ruleset) {
         [is(field("udp", "dport"), number(probes::PORT)), is(destination(), text("@nodes")), DROP],
     );
 
+    // Another node must not reach this node's network or metadata service with this node's address.
+    let leaves_cluster = [DEVICE, "veth*"].map(|interface| is_not(meta(MetaKey::Oifname), text(interface)));
+    let is_no_service = is(masked_flag(connection("status"), "dnat"), Expression::Number(0));
+    let opens_connection = [is_from_tunnel(), has_direction("original"), is_no_service];
+    table.rule("forward", opens_connection.into_iter().chain(leaves_cluster).chain([DROP]));
+
     // An outside client may not get the ICMP message that a packet is too large for the tunnel.
     let segment_size = TcpOption { name: "maxseg".into(), field: Some("size".into()) };
     let segment_size = Expression::Named(NamedExpression::TcpOption(segment_size));

@@ -106,7 +106,7 @@ fn relay<'a>(
 ) -> Option<(&'a NodeName, &'a ListedNode)> {
     let preference = |(master, _): &(&NodeName, _)| {
         let path = paths.get(*master).filter(|path| path.answers);
-        (path.is_none(), !path.is_some_and(|path| path.heard.contains(agent)))
+        (path.is_none(), !path.is_some_and(|path| path.reachable.contains(agent)))
     };
     masters.iter().copied().min_by_key(preference)
 }
@@ -139,8 +139,8 @@ mod tests {
     /// The peers of `own`, if each of `masters` answers and hears the listed agent.
     fn peers(own: &str, masters: &[(&str, &str)]) -> Vec<String> {
         let paths = masters.iter().map(|(master, agent)| {
-            let heard = [agent.parse().unwrap()].into();
-            (master.parse().unwrap(), Path { answers: true, fault: None, mtu: Some(1340), heard })
+            let reachable = [agent.parse().unwrap()].into();
+            (master.parse().unwrap(), Path { answers: true, fault: None, mtu: Some(1340), reachable })
         });
         let pod_ranges = [([192, 168, 2, 1].into(), "172.24.4.0/24".parse().unwrap())].into();
         let topology = Topology::new(&list(), &own.parse().unwrap(), &pod_ranges, &paths.collect());

@@ -164,11 +164,15 @@ remove_pods() {
 }
 
 remove_pod_network() {
+    # A socket outlives its process, and would send its last data in clear text once the tunnel's routes are gone.
+    tunnelled=$(ip route show table all | awk '/ dev castrum-wg table 518[23] / { printf "%s dst %s", separator, $1; separator = " or" }')
+    [ -z "$tunnelled" ] || ss --kill state fin-wait-1 state closing state last-ack "($tunnelled )" >/dev/null 2>&1
+
     ip link delete castrum-vxlan 2>/dev/null
     ip link delete castrum-wg 2>/dev/null
     rm -f /run/wireguard/castrum-wg.sock
     rmdir /run/wireguard 2>/dev/null
-    for priority in 71 73 70 72 74; do
+    for priority in 69 71 73 70 72 74; do
         while ip rule delete priority $priority protocol kernel 2>/dev/null; do :; done
     done
     # The route to Services that another network provider needs.
