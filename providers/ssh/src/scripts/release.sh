@@ -164,9 +164,11 @@ remove_pods() {
 }
 
 remove_pod_network() {
-    # A socket outlives its process, and would send its last data in clear text once the tunnel's routes are gone.
-    tunnelled=$(ip route show table all | awk '/ dev castrum-wg table 518[23] / { printf "%s dst %s", separator, $1; separator = " or" }')
-    [ -z "$tunnelled" ] || ss --kill state fin-wait-1 state closing state last-ack "($tunnelled )" >/dev/null 2>&1
+    # A closed socket outlives its process, and would send its last data in clear text once the tunnel's rules are gone. Its
+    # peer may have left the cluster earlier, so the routes do not tell which sockets these are.
+    if [ -e /sys/class/net/castrum-wg ]; then
+        ss --kill --tcp state fin-wait-1 state closing state last-ack >/dev/null 2>&1
+    fi
 
     ip link delete castrum-vxlan 2>/dev/null
     ip link delete castrum-wg 2>/dev/null
