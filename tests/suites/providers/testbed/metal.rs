@@ -138,6 +138,8 @@ async fn broken_bmcs_are_reported_without_exposing_the_password() {
     rack.set(4, "bmc", with(redfish(4), "certificateSha256", "0".repeat(64)));
     rack.set(5, "bmc", with(with(redfish(5), "url", silent_url), "timeoutSeconds", 1));
     rack.set(6, "bmc", with(with(ipmi(6), "url", "ipmi://127.0.0.1:9"), "timeoutSeconds", 5));
+    let redfish_requests = || rack.shell("grep 'HTTP/1.1' logs/redfish.log");
+    let testbed_requests = redfish_requests();
     let provider = rack.open().await;
 
     for number in [1, 2, 1, 2] {
@@ -148,9 +150,9 @@ async fn broken_bmcs_are_reported_without_exposing_the_password() {
         let phrases: [&str; _] = [&format!("host `r{number}`"), fingerprint.as_str().unwrap()];
         assert_fails(rack.ensure(&provider, number).await, FailureClass::Denied, &phrases);
     }
-    let requests = rack.shell("grep 'HTTP/1.1' logs/redfish.log");
+    let requests = redfish_requests().replacen(&testbed_requests, "", 1);
     assert!(
-        requests.lines().count() == 1 && requests.contains(" 401 "),
+        requests.trim().lines().count() == 1 && requests.contains(" 401 "),
         "a password was sent again: {requests}"
     );
     assert_fails(rack.ensure(&provider, 5).await, FailureClass::Transient, &["host `r5`", "no answer"]);
