@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use castrum_model::wireguard::{PeerList, UNDERLAY_SEGMENT};
 use futures_util::future::join_all;
 use ipnet::Ipv4Net;
@@ -46,6 +46,15 @@ pub struct Peers {
     pub admits_other_sites: bool,
     #[serde(default)]
     pub wireguard: Option<PeerList>,
+}
+
+impl Peers {
+    /// Whether the holder of a certificate named `castrum:COMPONENT:NODE` may read this. While the port is open to every address,
+    /// no firewall keeps out a removed node, whose certificate is still valid.
+    fn admits(&self, common_name: &str) -> bool {
+        let Some(list) = self.wireguard.as_ref().filter(|_| self.admits_other_sites) else { return true };
+        common_name.rsplit_once(':').is_some_and(|(_, node)| list.nodes.contains_key(node))
+    }
 }
 
 fn read(path: &Path) -> String {
@@ -89,9 +98,10 @@ async fn send_changes(
     mut stream: wire::ServerStream,
     mut peers: watch::Receiver<Option<Peers>>,
 ) -> Result<()> {
-    wire::read_request::<()>(&mut stream).await?;
+    let (caller, ()) = wire::read_request(&mut stream).await?;
     loop {
         let current = peers.borrow_and_update().clone();
+        ensure!(current.as_ref().is_none_or(|current| current.admits(&caller)), "{caller} is not a node");
         wire::write_line(&mut stream, &current).await?;
         tokio::select! {
             changed = peers.changed() => changed?,

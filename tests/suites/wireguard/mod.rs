@@ -4,6 +4,7 @@ mod internet;
 mod moves;
 mod nat;
 mod traffic;
+mod webhook;
 
 use serde_json::{Value, json};
 

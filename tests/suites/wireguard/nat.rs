@@ -8,8 +8,9 @@ use serde_json::json;
 
 use super::internet::{Capture, NatSite};
 use super::traffic::{CANARY, all_pods_reach_each_other, server_on, start_servers, time_to_recover};
+use super::webhook::Webhook;
 use super::{add_demo, set_backend};
-use crate::clouds_boot::harness::BootedCloud;
+use crate::clouds_boot::harness::{ADMIN_ADDRESS, BootedCloud};
 use crate::kubernetes::http::curl;
 use crate::kubernetes::{apply, await_log_line};
 use crate::volumes::assert_keeps_acknowledged_rows;
@@ -20,6 +21,8 @@ use crate::world::{
 const GCP_MTU: u16 = 1460;
 /// The goal for the return of traffic after a fault.
 const RECOVERY: Duration = Duration::from_secs(30);
+const WG: &str = "/opt/castrum/active/wireguard/store/usr/bin/wg";
+const NETFILTER: &str = "/opt/castrum/active/netfilter/store/usr/sbin";
 
 struct Sites {
     cloud: BootedCloud,
@@ -46,6 +49,10 @@ fn agents_behind_nat_join_masters_in_the_cloud() {
             setup("install", &|world| install(world, sites)),
             scenario("pods", &|world| pods_talk_in_secret_and_directly_within_a_site(world, sites)),
             scenario("services", &|world| platform_works_across_sites(world, sites)),
+            scenario("webhook", &webhook_behind_nat_judges_an_object),
+            scenario("compromised agent", &|world| {
+                agent_cannot_forge_or_use_a_master_as_gateway(world, sites);
+            }),
             scenario("policy", &network_policy_sees_the_true_source),
             scenario("volume", &volume_moves_between_sites_and_is_backed_up),
             scenario("new outer address", &|world| traffic_returns_after_the_nat_forgets(world, sites)),
@@ -94,13 +101,71 @@ fn platform_works_across_sites(world: &TestCluster, sites: &Sites) {
     await_log_line(world, &["--node", "office-1"], "serving");
     world.await_kubectl(&["top", "node", "office-1"], |table| table.contains('%'));
 
-    // The API server dials the pod, as it does for a webhook.
     let proxy = format!("/api/v1/namespaces/default/pods/{}:8080/proxy/large", office.pod);
     world.await_kubectl(&["get", "--raw", &proxy], |text| text.matches(CANARY).count() == 20_000);
 
     poll_until(SETTLE_TIMEOUT, "the app", || {
         curl(world, &["--max-time", "5", &format!("http://{}/", sites.cloud.balancer(80))]).into_result()
     });
+}
+
+fn webhook_behind_nat_judges_an_object(world: &TestCluster) {
+    let server = server_on(world, "office-1");
+    let _webhook = Webhook::start(world, &server);
+    poll_until(SETTLE_TIMEOUT, "the webhook's verdict", || {
+        match world.try_kubectl(&["create", "--dry-run=server", "configmap", "judged"]) {
+            Err(message) if message.contains("judged in a pod") => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    world.kubectl_line("delete validatingwebhookconfiguration/judge service/judge");
+}
+
+/// Root on `home-1` stops Castrum's controller, and sends what it likes to the first master.
+fn agent_cannot_forge_or_use_a_master_as_gateway(world: &TestCluster, sites: &Sites) {
+    let hosts = &sites.home.hosts;
+    let master = sites.cloud.instance("masters-1").address.expect("an address");
+    let key = &public_keys(sites)[0];
+    let [own, other] = [1, 2].map(|number| hosts.address(number));
+    let outside = ADMIN_ADDRESS;
+
+    // The master's own counters judge. The chain runs after all of Castrum's.
+    let counters = format!(
+        "nft 'table ip judge {{
+             chain input {{ type filter hook input priority -500; udp dport 9 ip saddr {own} counter; udp dport 9 ip saddr {other} counter; }}
+             chain early {{ type filter hook prerouting priority -500; udp dport 9 ip daddr {outside} counter; }}
+             chain late {{ type filter hook postrouting priority 500; udp dport 9 ip daddr {outside} counter; }}
+         }}'"
+    );
+    let on_master = |script: &str| {
+        sites.cloud.exec("masters-1", &format!("PATH=$PATH:{NETFILTER}; {script}")).expect(script)
+    };
+    on_master(&counters);
+
+    let signal =
+        |name| hosts.exec(1, &format!("systemctl kill --kill-whom=main --signal={name} castrum-wireguard"));
+    signal("STOP");
+    hosts.exec(
+        1,
+        &format!(
+            "PATH=$PATH:{NETFILTER}; {WG} set castrum-wg peer {key} allowed-ips {master}/32,{outside}/32
+             ip route add {outside} dev castrum-wg src {own} table 99; ip rule add priority 1 ipproto udp dport 9 lookup 99
+             bash -c 'echo >/dev/udp/{master}/9; echo >/dev/udp/{outside}/9'
+             nft 'table ip forge {{ chain out {{ type filter hook postrouting priority 500; udp dport 9 ip saddr set {other}; }}; }}'
+             bash -c 'echo >/dev/udp/{master}/9'
+             nft delete table ip forge; ip rule delete priority 1; ip route flush table 99"
+        ),
+    );
+    signal("CONT");
+    all_pods_reach_each_other(world);
+
+    let counts = on_master(
+        "nft list table ip judge | grep -o 'packets [0-9]*' | cut -d' ' -f2; nft delete table ip judge",
+    );
+    assert_eq!(
+        counts, "1\n0\n1\n0\n",
+        "own source, forged source, arrived for the outside, and forwarded there"
+    );
 }
 
 fn network_policy_sees_the_true_source(world: &TestCluster) {
@@ -205,8 +270,6 @@ fn tunnel_starts_without_the_masters_list(world: &TestCluster, sites: &Sites) {
     await_healthy(world);
 }
 
-const WG: &str = "/opt/castrum/active/wireguard/store/usr/bin/wg";
-
 /// The public keys of the first master and of all its peers.
 fn public_keys(sites: &Sites) -> Vec<String> {
     let listing = sites
@@ -241,6 +304,8 @@ fn removed_node_is_cut_off(world: &TestCluster, sites: &Sites) {
     sites.home.hosts.exec(2, "systemctl is-active castrum-wireguard");
     assert_eq!([0, 1, 2].map(reaches), [false; 3]);
     assert_eq!(public_keys(sites).len(), 5);
+    // It has not been sent the list without itself.
+    sites.home.hosts.exec(2, "grep -q home-2 /var/lib/castrum/wireguard/peers.json");
     world.run_ok(&["state", "forget", "home-2", "--yes"]);
 }
 

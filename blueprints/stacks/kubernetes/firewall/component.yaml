@@ -26,7 +26,7 @@ credentials:
   trust: [policy]
   onRenewal: none
   certificates:
-    client: {authority: policy, commonName: "castrum:firewall", usages: [client]}
+    client: {authority: policy, commonName: "castrum:firewall:{{node.name}}", usages: [client]}
 config:
   locked.nft: firewall/locked.nft.hbs
   table.nft: firewall/table.nft.hbs

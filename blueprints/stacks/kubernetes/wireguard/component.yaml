@@ -25,7 +25,7 @@ credentials:
   trust: [policy]
   onRenewal: none
   certificates:
-    client: {authority: policy, commonName: "castrum:wireguard", usages: [client]}
+    client: {authority: policy, commonName: "castrum:wireguard:{{node.name}}", usages: [client]}
 config:
   stop.sh: wireguard/stop.sh.hbs
 liveConfig:

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use castrum_model::wireguard::{PORT, PublicKey};
@@ -23,6 +23,8 @@ use crate::network;
 
 /// Shorter than the time for which common NATs keep an idle UDP flow.
 const KEEPALIVE_SECONDS: u32 = 25;
+/// The time after which WireGuard discards the keys of a handshake (its paper, section 6.1).
+const SESSION_LIFETIME: Duration = Duration::from_mins(3);
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Device {
@@ -41,10 +43,12 @@ struct Dump {
 struct ConfiguredPeer {
     endpoint: Option<SocketAddr>,
     allowed: BTreeSet<Ipv4Net>,
+    /// Whether there was a handshake, but too long ago for its session to exist.
+    has_expired: bool,
 }
 
 impl Dump {
-    fn parse(text: &str) -> Self {
+    fn parse(text: &str, now: SystemTime) -> Self {
         let mut dump = Self::default();
         for line in text.lines() {
             match line.split('\t').collect::<Vec<_>>()[..] {
@@ -52,9 +56,13 @@ impl Dump {
                     dump.public_key = public_key.parse().ok();
                     dump.port = port.parse().ok();
                 }
-                [key, _preshared_key, endpoint, allowed, ..] => {
+                [key, _preshared_key, endpoint, allowed, handshake, ..] => {
                     let allowed = allowed.split(',').filter_map(|range| range.parse().ok()).collect();
-                    let peer = ConfiguredPeer { endpoint: endpoint.parse().ok(), allowed };
+                    let handshake =
+                        handshake.parse().ok().filter(|seconds| *seconds > 0).map(Duration::from_secs);
+                    let has_expired =
+                        handshake.is_some_and(|at| SystemTime::UNIX_EPOCH + at + SESSION_LIFETIME < now);
+                    let peer = ConfiguredPeer { endpoint: endpoint.parse().ok(), allowed, has_expired };
                     dump.peers.extend(key.parse().ok().map(|key| (key, peer)));
                 }
                 _ => {}
@@ -65,13 +73,23 @@ impl Dump {
 
     /// The arguments of `wg set` that lead to `peers`. Unchanged peers are left out, so they keep their sessions.
     fn changes(&self, peers: &BTreeMap<PublicKey, DirectPeer>, saved: &Endpoints) -> Vec<String> {
+        let removal = |key: &PublicKey| ["peer".to_owned(), key.to_string(), "remove".to_owned()];
         let mut arguments = Vec::new();
         for key in self.peers.keys().filter(|key| !peers.contains_key(*key)) {
-            arguments.extend(["peer".to_owned(), key.to_string(), "remove".to_owned()]);
+            arguments.extend(removal(key));
         }
 
         for (key, peer) in peers {
-            let configured = self.peers.get(key);
+            let mut configured = self.peers.get(key);
+            let current = configured.and_then(|configured| configured.endpoint);
+            // WireGuard refuses a handshake that is dated before the peer's last one, so it locks out a peer whose clock went back.
+            // It forgets that date only with the peer.
+            let is_recreated =
+                configured.take_if(|configured| configured.has_expired && !peer.answers).is_some();
+            if is_recreated {
+                arguments.extend(removal(key));
+            }
+
             let mut options = Vec::new();
             if configured.is_none_or(|configured| configured.allowed != peer.allowed) {
                 options.push(("allowed-ips", peer.allowed.iter().join(",")));
@@ -81,12 +99,11 @@ impl Dump {
             }
 
             // A peer's packets replace its endpoint with their source. That is only wrong if it never answers there.
-            let current = configured.and_then(|configured| configured.endpoint);
             let endpoint = match peer.endpoint {
                 Some(address) if current.is_none() || !peer.answers => Some((address, PORT).into()),
                 _ => current.or_else(|| saved.get(&peer.name).copied()),
             };
-            if let Some(endpoint) = endpoint.filter(|endpoint| Some(*endpoint) != current) {
+            if let Some(endpoint) = endpoint.filter(|endpoint| is_recreated || Some(*endpoint) != current) {
                 options.push(("endpoint", endpoint.to_string()));
             }
 
@@ -142,7 +159,7 @@ impl Device {
         peers: &BTreeMap<PublicKey, DirectPeer>,
         saved: &Endpoints,
     ) -> Result<Endpoints> {
-        let dump = Dump::parse(&self.wg(["show", DEVICE, "dump"], Stdio::null()).await?);
+        let dump = Dump::parse(&self.wg(["show", DEVICE, "dump"], Stdio::null()).await?, SystemTime::now());
         if dump.public_key.as_ref() != Some(&keys.current) || dump.port != Some(PORT) {
             let file = Keys::current_file().display().to_string();
             self.wg(["set", DEVICE, "listen-port", &PORT.to_string(), "private-key", &file], Stdio::null())
@@ -202,14 +219,17 @@ mod tests {
 
     #[test]
     fn only_changed_peers_are_set() {
-        let dump = Dump::parse(&format!(
-            "secret\t{}\t51820\toff\n\
+        let dump = Dump::parse(
+            &format!(
+                "secret\t{}\t51820\toff\n\
              {}\t(none)\t10.0.0.2:51820\t10.0.0.2/32\t0\t0\t0\toff\n\
              {}\t(none)\t(none)\t(none)\t0\t0\t0\toff\n",
-            key("own"),
-            key("same"),
-            key("removed")
-        ));
+                key("own"),
+                key("same"),
+                key("removed")
+            ),
+            SystemTime::now(),
+        );
         assert_eq!((&dump.public_key, dump.port), (&Some(key("own")), Some(PORT)));
 
         let peers = [peer("same", "10.0.0.2/32", Some([10, 0, 0, 2])), peer("new", "192.168.1.5/32", None)];
@@ -220,6 +240,26 @@ mod tests {
                 "peer {} remove peer {} allowed-ips 192.168.1.5/32 persistent-keepalive 25 endpoint 198.51.100.7:40000",
                 key("removed"),
                 key("new")
+            )
+        );
+    }
+
+    #[test]
+    fn silent_peer_is_recreated_once_after_its_session_has_expired() {
+        let changes = |handshake: u64, answers| {
+            let line =
+                format!("{}\t(none)\t198.51.100.7:40000\t192.168.1.5/32\t{handshake}\t0\t0\t25", key("far"));
+            let (key, peer) = peer("far", "192.168.1.5/32", None);
+            let dump = Dump::parse(&line, SystemTime::UNIX_EPOCH + Duration::from_secs(1000));
+            dump.changes(&[(key, DirectPeer { answers, ..peer })].into(), &Endpoints::new()).join(" ")
+        };
+
+        assert_eq!([changes(900, false), changes(0, false), changes(700, true)], ["", "", ""]);
+        assert_eq!(
+            changes(700, false),
+            format!(
+                "peer {0} remove peer {0} allowed-ips 192.168.1.5/32 persistent-keepalive 25 endpoint 198.51.100.7:40000",
+                key("far")
             )
         );
     }
