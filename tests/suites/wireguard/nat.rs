@@ -59,6 +59,8 @@ fn agents_behind_nat_join_masters_in_the_cloud() {
             scenario("failover", &|world| another_master_forwards_after_a_power_cut(world, sites)),
             scenario("blocked", &|world| blocked_udp_is_named_and_avoided(world, sites)),
             scenario("mtu", &|world| low_mtu_is_named(world, sites)),
+            scenario("round trip", &|world| distant_master_is_named(world, sites)),
+            scenario("crashes", &|world| masters_reconnect_after_their_tunnels_crash(world, sites)),
             scenario("saved peers", &|world| tunnel_starts_without_the_masters_list(world, sites)),
             scenario("rotation", &|world| rotation_replaces_every_key(world, sites)),
             scenario("removal", &|world| removed_node_is_cut_off(world, sites)),
@@ -249,6 +251,26 @@ fn low_mtu_is_named(world: &TestCluster, sites: &Sites) {
     let status = await_status(world, "is too low");
     sites.office.on_router("nft flush chain router faults");
     assert!(!status.contains("is blocked"), "{status}");
+    await_healthy(world);
+}
+
+fn distant_master_is_named(world: &TestCluster, sites: &Sites) {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/wireguard/delay.py");
+    let address = sites.cloud.instance("masters-3").address.expect("an address");
+    let on_master = |line: &str| sites.cloud.hosts.exec_in_network_of("masters-3", line).expect(line);
+
+    on_master(&format!("timeout 240 python3 {script} {address} 0.15 >/dev/null 2>&1 &"));
+    await_status(world, "a round trip to masters-3 takes 150 ms, which is too long for etcd");
+    on_master("ip link delete delay");
+    await_healthy(world);
+}
+
+/// While a tunnel is down, its node answers the packets of the others with ICMP errors.
+fn masters_reconnect_after_their_tunnels_crash(world: &TestCluster, sites: &Sites) {
+    for master in ["masters-1", "masters-2", "masters-3"] {
+        sites.cloud.exec(master, "systemctl kill --signal=KILL castrum-wireguard").expect("the unit runs");
+        all_pods_reach_each_other(world);
+    }
     await_healthy(world);
 }
 

@@ -125,9 +125,11 @@ fn add_outbound(table: &mut Ruleset, args: &Args) {
         table.rule(chain, [is(meta(MetaKey::Oifname), text(interface)), ACCEPT]);
     }
 
-    // A removed node has no route into the tunnel, but its connections may still be open.
+    // A removed node has no route into the tunnel, but its connections may still be open. A connection that belongs outside
+    // can have the bit too, because an ICMP error about it has no port, and enters the tunnel.
     for (direction, bit) in TUNNELLED_MARKS {
-        table.rule(chain, [has_direction(direction), has_mark(bit), DROP]);
+        let was_only_tunnelled = is(masked(connection("mark"), bit | OUTSIDE_MARK), Expression::Number(bit));
+        table.rule(chain, [has_direction(direction), was_only_tunnelled, DROP]);
     }
     table.rule(chain, [is(destination(), prefix(args.pod_cidr)), DROP]);
     table.rule(chain, [is_not(destination(), text("@nodes")), ACCEPT]);
@@ -157,11 +159,7 @@ fn is_from_tunnel() -> Statement<'static> {
 }
 
 fn is_outside() -> Statement<'static> {
-    has_mark(OUTSIDE_MARK)
-}
-
-fn has_mark(bit: u32) -> Statement<'static> {
-    is_not(masked(connection("mark"), bit), Expression::Number(0))
+    is_not(masked(connection("mark"), OUTSIDE_MARK), Expression::Number(0))
 }
 
 fn has_direction(direction: &str) -> Statement<'static> {
