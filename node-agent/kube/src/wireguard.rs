@@ -135,7 +135,12 @@ impl Tunnel<'_> {
         }
 
         self.applied_serial = list.serial;
-        self.saved.update_endpoints(endpoints)
+        let is_active = list.is_active;
+        self.saved.update_endpoints(endpoints)?;
+        if is_active {
+            routes::check(&self.netlink, index, args.address, &topology.routes).await?;
+        }
+        Ok(())
     }
 
     fn write_report(&mut self) -> Result<()> {

@@ -53,6 +53,8 @@ fn agents_behind_nat_join_masters_in_the_cloud() {
             scenario("compromised agent", &|world| {
                 agent_cannot_forge_or_use_a_master_as_gateway(world, sites);
             }),
+            scenario("forged ICMP", &|world| pod_reports_errors_only_about_its_own_packets(world, sites)),
+            scenario("foreign rule", &|world| routing_rule_of_another_program_is_named(world, sites)),
             scenario("policy", &network_policy_sees_the_true_source),
             scenario("volume", &volume_moves_between_sites_and_is_backed_up),
             scenario("new outer address", &|world| traffic_returns_after_the_nat_forgets(world, sites)),
@@ -168,6 +170,36 @@ fn agent_cannot_forge_or_use_a_master_as_gateway(world: &TestCluster, sites: &Si
         counts, "1\n0\n1\n0\n",
         "own source, forged source, arrived for the outside, and forwarded there"
     );
+}
+
+fn pod_reports_errors_only_about_its_own_packets(world: &TestCluster, sites: &Sites) {
+    let hosts = &sites.home.hosts;
+    let pod = server_on(world, "home-1");
+    let on_other = |line: &str| hosts.exec_in_network(2, line).expect(line);
+    on_other(
+        "nft 'table ip judge { chain early { type filter hook prerouting priority -500; icmp type destination-unreachable counter; }; }'",
+    );
+
+    let addresses = [1, 2].map(|number| hosts.address(number).to_string());
+    assert!(pod.python("forge.py").args(addresses).status().expect("Python starts").success());
+    // The pod answers this one with a true error.
+    on_other(&format!("bash -c 'echo >/dev/udp/{}/9'", pod.address));
+    all_pods_reach_each_other(world);
+
+    assert_eq!(
+        on_other("nft list table ip judge | grep -o 'packets [0-9]*'; nft delete table ip judge"),
+        "packets 1\n"
+    );
+}
+
+/// `wg-quick` adds this rule for a tunnel that takes all traffic.
+fn routing_rule_of_another_program_is_named(world: &TestCluster, sites: &Sites) {
+    let change =
+        |verb: &str| sites.home.hosts.exec(1, &format!("ip rule {verb} table main suppress_prefixlength 0"));
+    change("add");
+    await_status(world, "another program's routing rule keeps the packets for");
+    change("delete");
+    await_healthy(world);
 }
 
 fn network_policy_sees_the_true_source(world: &TestCluster) {
@@ -321,14 +353,21 @@ fn removed_node_is_cut_off(world: &TestCluster, sites: &Sites) {
 
     sites.home.hosts.exec(2, "systemctl mask --now ssh.service ssh.socket");
     world.set("groups.home", sites.home.group(&[1]));
-    apply(world);
+    // This command goes on trying to wipe the host.
+    let removing = world.start(&["apply", "--yes"]);
+    poll_until(APPLY_TIMEOUT, "the refusal", || {
+        ok_if(removing.output(0).stderr.contains("castrum state forget home-2"))
+    });
+    poll_until(SETTLE_TIMEOUT, "the cut", || ok_if([0, 1, 2].map(reaches) == [false; 3]));
+    removing.interrupt();
+    removing.wait(APPLY_TIMEOUT);
 
     sites.home.hosts.exec(2, "systemctl is-active castrum-wireguard");
-    assert_eq!([0, 1, 2].map(reaches), [false; 3]);
     assert_eq!(public_keys(sites).len(), 5);
     // It has not been sent the list without itself.
     sites.home.hosts.exec(2, "grep -q home-2 /var/lib/castrum/wireguard/peers.json");
     world.run_ok(&["state", "forget", "home-2", "--yes"]);
+    apply(world);
 }
 
 fn await_status(world: &TestCluster, text: &str) -> String {

@@ -1,11 +1,12 @@
 //! A web server on every node, which serves a canary text in plain HTTP, and a large file.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use crate::kubernetes::workloads::SYSTEM_IMAGE;
-use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_fast_until, poll_until};
+use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_fast_until, poll_until, shell};
 
 pub const CANARY: &str = "a-secret-that-only-pods-may-see";
 
@@ -71,6 +72,20 @@ impl Server {
     /// Runs a shell script in the pod.
     pub fn exec(&self, world: &TestCluster, script: &str) -> Result<String, String> {
         world.try_kubectl(&["exec", &self.pod, "--", "busybox", "sh", "-c", script])
+    }
+
+    /// A command that runs a script of this directory in the pod's network, with this machine's Python.
+    pub fn python(&self, script: &str) -> Command {
+        let find_process = format!(
+            "for pid in $(pgrep --full '^busybox httpd'); do
+                 if nsenter --target $pid --net hostname -I | grep -qwF {}; then echo $pid; break; fi
+             done",
+            self.address
+        );
+        let mut command = Command::new("nsenter");
+        command.args(["--target", shell(&find_process, &[]).trim(), "--net", "python3"]);
+        command.arg(format!("{}/suites/wireguard/{script}", env!("CARGO_MANIFEST_DIR")));
+        command
     }
 
     /// Downloads the large file from each of `others`.

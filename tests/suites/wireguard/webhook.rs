@@ -1,13 +1,11 @@
 //! An admission webhook for objects named `judged`. No image here has a TLS server, so this machine's Python joins a pod's network.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use serde_json::json;
 
 use super::traffic::Server;
 use crate::world::{TestCluster, shell};
-
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/wireguard/webhook.py");
 
 pub struct Webhook(Child);
 
@@ -21,16 +19,8 @@ impl Webhook {
             &[&identity],
         );
 
-        let find_process = format!(
-            "for pid in $(pgrep --full '^busybox httpd'); do
-                 if nsenter --target $pid --net hostname -I | grep -qwF {}; then echo $pid; break; fi
-             done",
-            server.address
-        );
-        let mut command = Command::new("nsenter");
-        command
-            .args(["--target", shell(&find_process, &[]).trim(), "--net", "python3", SCRIPT])
-            .arg(identity);
+        let mut command = server.python("webhook.py");
+        command.arg(identity);
         let webhook =
             Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("Python starts"));
 

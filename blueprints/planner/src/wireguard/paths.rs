@@ -90,7 +90,7 @@ impl fmt::Display for Diagnosis {
             }
             PathCause::PeerNotConfigured => write!(
                 f,
-                "{peer} does not answer through WireGuard, because its tunnel is stopped or has another list of peers; run \
+                "{peer} does not answer through WireGuard, because the tunnel is stopped or outdated on one of the two nodes; run \
                  `castrum apply`"
             ),
             PathCause::BlockedUdp => {

@@ -46,6 +46,13 @@ pub(super) fn check(
                     "remove it, or set `stack.settings.pod-network.backend` to `wireguard`",
                 );
             }
+            if machine.public_address.is_some_and(|address| address.is_ipv6()) {
+                report(
+                    "publicAddress",
+                    "WireGuard connects nodes only over IPv4".to_owned(),
+                    "use the host's IPv4 address",
+                );
+            }
             if !needs_endpoint || others().next().is_none() {
                 continue;
             }
@@ -60,8 +67,7 @@ pub(super) fn check(
                 );
             } else if endpoint.is_loopback() {
                 report(field, format!("the nodes of other sites cannot reach a master at {endpoint}"), HINT);
-            } else if let Some((site, _)) =
-                on_internet.filter(|_| endpoint.is_private() && field == "address")
+            } else if let Some((site, _)) = on_internet.filter(|_| is_private(endpoint) && field == "address")
             {
                 report(
                     field,
@@ -87,6 +93,11 @@ fn endpoint(machine: &ExistingMachine) -> Option<Ipv4Addr> {
     }
 }
 
+/// Also the range of carrier-grade NAT (RFC 6598), which mesh VPNs use too.
+fn is_private(address: Ipv4Addr) -> bool {
+    address.is_private() || matches!(address.octets(), [100, 64..128, ..])
+}
+
 /// Whether the site has a new cloud network or a rented server, which have no route to another site's private network.
 fn is_on_internet(blueprint: &Blueprint, site: &SiteName, answer: &Validation) -> bool {
     let mut hosts =
@@ -95,7 +106,7 @@ fn is_on_internet(blueprint: &Blueprint, site: &SiteName, answer: &Validation) -
         machine
             .address
             .parse::<Ipv4Addr>()
-            .is_ok_and(|address| !address.is_private() && !address.is_loopback())
+            .is_ok_and(|address| !is_private(address) && !address.is_loopback())
     };
     (answer.creates_network && answer.firewalls) || hosts.any(is_public)
 }
@@ -138,6 +149,14 @@ groups:
         assert_eq!(
             problems(forwarded, "host2", true),
             ["the nodes of other sites cannot reach two masters at 203.0.113.1"]
+        );
+        assert_eq!(
+            problems("{ address: 100.64.1.10 }", "198.51.100.1", true),
+            ["site `b` cannot reach this master at the private address 100.64.1.10"]
+        );
+        assert_eq!(
+            problems("{ address: host, publicAddress: '2001:db8::1' }", "host2", true),
+            ["WireGuard connects nodes only over IPv4"]
         );
         assert_eq!(
             problems(stated, "host", false),

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use nftables::expr::{Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpression, Range};
+use nftables::expr::{CT, CTDir, Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpression, Range};
 use nftables::stmt::{NAT, NATFlag, Statement};
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::{Args, DNS_ADDRESS, Network, VXLAN_PORT, ingress_address};
-use crate::nft::{DROP, Ruleset, destination, field, is, is_not, meta, number, prefix, source, text};
+use crate::nft::{
+    DROP, Ruleset, destination, field, has_state, is, is_not, meta, number, prefix, source, text,
+};
 use crate::wireguard;
 
 /// Before connection tracking (nft(8), "Standard priority names").
 const RAW_PRIORITY: i32 = -300;
+/// After connection tracking.
+const MANGLE_PRIORITY: i32 = -150;
 const DESTINATION_NAT_PRIORITY: i32 = -100;
 /// After the source NAT of kube-proxy.
 const MASQUERADE_PRIORITY: i32 = 110;
@@ -30,6 +34,7 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
         is(Expression::Named(NamedExpression::Fib(route_back)), Expression::Boolean(false));
     table.base_chain("prerouting", NfChainType::Filter, NfHook::Prerouting, RAW_PRIORITY);
     table.rule("prerouting", [is(meta(MetaKey::Iifname), text("veth*")), has_no_route_back, DROP]);
+    drop_forged_icmp(&mut table, args);
 
     // VXLAN has no authentication, so only nodes may send it. A pod's packet would get a node's address from NAT.
     table.base_chain("input", NfChainType::Filter, NfHook::Input, 0);
@@ -74,4 +79,26 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
         );
     }
     table
+}
+
+/// A pod may report errors only about the connections of pods. It could otherwise lower the path MTU between any two nodes.
+fn drop_forged_icmp(table: &mut Ruleset, args: &Args) {
+    table.base_chain("icmp_from_pods", NfChainType::Filter, NfHook::Prerouting, MANGLE_PRIORITY);
+    let mut drop_if = |conditions: &[Statement<'static>]| {
+        let from_pod = [is(meta(MetaKey::Iifname), text("veth*")), is(meta(MetaKey::L4proto), text("icmp"))];
+        table.rule("icmp_from_pods", from_pod.into_iter().chain(conditions.iter().cloned()).chain([DROP]));
+    };
+    let is_no_pod = |direction| {
+        let sender = CT { key: "ip saddr".into(), family: None, dir: Some(direction) };
+        is_not(Expression::Named(NamedExpression::CT(sender)), prefix(args.pod_cidr))
+    };
+
+    drop_if(&[has_state(&["invalid"])]);
+    drop_if(&[has_state(&["related"]), is_no_pod(CTDir::Original), is_no_pod(CTDir::Reply)]);
+    // NAT would turn "fragmentation needed" about the pod's own connection into one about its node.
+    drop_if(&[
+        is(field("icmp", "type"), text("destination-unreachable")),
+        is(field("icmp", "code"), number(4)),
+        is(destination(), text("@nodes")),
+    ]);
 }

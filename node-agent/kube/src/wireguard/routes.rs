@@ -13,10 +13,11 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use castrum_model::network::{Port, Protocol};
 use futures_util::TryStreamExt as _;
 use ipnet::Ipv4Net;
+use itertools::Itertools as _;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
 };
@@ -47,6 +48,29 @@ pub(super) async fn ensure(
         .await
         .context("failed to update the routes of the tunnel")?;
     ensure_rules(netlink, args.pod_cidr).await.context("failed to add the routing rules of the tunnel")
+}
+
+/// Fails if the kernel would not use the route to the first local or the first remote node. `ip rule add` without a priority, as `wg-quick` runs it, puts
+/// its rule before all others.
+pub(super) async fn check(
+    netlink: &Handle,
+    device: u32,
+    source: Ipv4Addr,
+    routes: &BTreeSet<Route>,
+) -> Result<()> {
+    for route in routes.iter().filter(|route| route.kind != RouteKind::Pods).unique_by(|route| route.kind) {
+        let address = route.destination.addr();
+        let query =
+            RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).source_prefix(source, 32);
+        let chosen = netlink.route().get(query.build()).execute().try_next().await;
+        ensure!(
+            chosen.is_ok_and(|chosen| chosen
+                .is_some_and(|chosen| chosen.attributes.contains(&RouteAttribute::Oif(device)))),
+            "another program's routing rule keeps the packets for {address} out of the tunnel; \
+             see `ip rule`, and give that rule a priority above {END}"
+        );
+    }
+    Ok(())
 }
 
 async fn ensure_routes(

@@ -92,6 +92,10 @@ fn add_forwarding(table: &mut Ruleset) {
 fn add_inbound(table: &mut Ruleset, args: &Args) {
     let chain = "prerouting";
     table.base_chain(chain, NfChainType::Filter, NfHook::Prerouting, MARK_PRIORITY);
+    // An ICMP error shares the marks of the connection that it quotes. It must neither change them nor follow them outside.
+    for interface in INSIDE_INTERFACES {
+        table.rule(chain, [is(meta(MetaKey::Iifname), text(interface)), has_state(&["related"]), ACCEPT]);
+    }
     // During the switch, a peer may open a connection outside the tunnel, and continue it inside.
     let unmark = assign(connection("mark"), masked(connection("mark"), !OUTSIDE_MARK));
     table.rule(chain, [is_outside(), is_from_tunnel(), has_direction("original"), unmark]);
@@ -117,16 +121,18 @@ fn add_outbound(table: &mut Ruleset, args: &Args) {
 
     let chain = "postrouting";
     table.base_chain(chain, NfChainType::Filter, NfHook::Postrouting, LAST_PRIORITY);
+    let enters_tunnel = || is(meta(MetaKey::Oifname), text(DEVICE));
+    // An ICMP error has no port, so it also enters the tunnel if its connection stays outside.
+    table.rule(chain, [enters_tunnel(), has_state(&["related"]), ACCEPT]);
     for (direction, bit) in TUNNELLED_MARKS {
-        let enters_tunnel = is(meta(MetaKey::Oifname), text(DEVICE));
-        table.rule(chain, [enters_tunnel, has_direction(direction), set_bit(connection("mark"), bit)]);
+        table.rule(chain, [enters_tunnel(), has_direction(direction), set_bit(connection("mark"), bit)]);
     }
     for interface in INSIDE_INTERFACES {
         table.rule(chain, [is(meta(MetaKey::Oifname), text(interface)), ACCEPT]);
     }
 
-    // A removed node has no route into the tunnel, but its connections may still be open. A connection that belongs outside
-    // can have the bit too, because an ICMP error about it has no port, and enters the tunnel.
+    // A removed node has no route into the tunnel, but its connections may still be open. The tunnel's own packets
+    // have the bit too if they were once misrouted.
     for (direction, bit) in TUNNELLED_MARKS {
         let was_only_tunnelled = is(masked(connection("mark"), bit | OUTSIDE_MARK), Expression::Number(bit));
         table.rule(chain, [has_direction(direction), was_only_tunnelled, DROP]);

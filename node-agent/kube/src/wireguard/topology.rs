@@ -41,7 +41,7 @@ pub struct Route {
     pub mtu: u32,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RouteKind {
     LocalNode,
     RemoteNode,
