@@ -12,7 +12,7 @@ near=$!
 unshare --net sleep infinity &
 far=$!
 sleep 1
-nsenter --target $near --net ip link add link type veth peer name link netns $far
+nsenter --target $near --net ip link add wire type veth peer name wire netns $far
 
 # in_node PID COMMAND...: runs a program of the node in the network of that process.
 in_node() { nsenter --target "$node" --mount --root --net="/proc/$1/ns/net" "${@:2}"; }
@@ -31,7 +31,7 @@ connect() {
     in_node "$1" sh -ec "
         cat >/run/$device.key
         $programs/wg set $device listen-port 51820 private-key /run/$device.key peer $peer endpoint 192.0.2.$4:51820 allowed-ips 0.0.0.0/0
-        ip address add 192.0.2.$2/24 dev link; ip link set link up
+        ip address add 192.0.2.$2/24 dev wire; ip link set wire up
         ip address add 198.51.100.$2/24 dev $device; ip link set $device mtu 1420 up" <<<"${keys[$1]}"
 }
 connect $near 1 $far 2
