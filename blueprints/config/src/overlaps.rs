@@ -118,8 +118,11 @@ fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Prob
     for (name, group) in &blueprint.groups {
         for (index, host) in group.machines.iter().enumerate() {
             let Some(machine) = host.ssh() else { continue };
-            let fields =
-                [("address", machine.address.parse().ok()), ("privateAddress", machine.private_address)];
+            let fields = [
+                ("address", machine.address.parse().ok()),
+                ("privateAddress", machine.private_address),
+                ("publicAddress", machine.public_address),
+            ];
             for (field, address) in fields {
                 let Some(address) = address else { continue };
                 let Some(range) = ranges.iter().find(|range| range.contains(address)) else { continue };

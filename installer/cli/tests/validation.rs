@@ -205,6 +205,8 @@ fn overlapping_address_ranges_are_reported_with_the_setting_to_change() {
     assert_rejected(&blueprint("ssh", &listed, ""), 6, hint);
     let private = format!(", machines: [{{ address: two, privateAddress: {network}.4 }}]");
     assert_rejected(&blueprint("ssh", &private, ""), 6, hint);
+    let public = format!(", machines: [{{ address: two, publicAddress: {network}.4 }}]");
+    assert_rejected(&blueprint("ssh", &public, "pod-network: { backend: wireguard }"), 6, hint);
     let wide = blueprint(&format!("absent, settings: {{ cidr: {pods} }}"), "", "");
     assert_rejected(&wide, 3, &format!("change `sites.here.settings.cidr`, or {hint}"));
     let both = blueprint("sim", "", &format!("kube-apiserver: {{ serviceCidr: {network}.0/20 }}"));
