@@ -165,7 +165,7 @@ pub async fn run(args: Args) -> Result<()> {
         // The rules come first, so that the device never receives unfiltered packets. Pods start once CNI is configured.
         host_ports_are_intact &= table.ensure(rules::desired(&args, &network)).await?;
         let index = device::ensure(&netlink, &args, &network).await?;
-        routes::ensure(&netlink, index, &routes::desired(&network, args.service_cidr)).await?;
+        routes::ensure(&netlink, index, &routes::desired(&args, &network)).await?;
         device::ensure_forwarding(&uplink)?;
         cni::restore_plugins(&args.plugins).context("failed to restore the CNI plugins")?;
         cni::ensure(&network)?;

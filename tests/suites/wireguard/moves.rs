@@ -158,29 +158,33 @@ fn return_to_vxlan_is_refused(world: &TestCluster) {
 
 /// Each fault happens while the controller is frozen, so nothing repairs it before the packets are sent.
 fn lost_rules_let_no_clear_text_out(world: &TestCluster, hosts: &ExistingHosts) {
-    let other = hosts.address(3);
-    let send = format!(
-        "for address in {other} $(ip route show table 5182 | awk '{{ print $1 }}' | sed 's,0/24,2,'); do
-             echo \"echo {CANARY} >/dev/udp/$address/9\"
-         done"
-    );
-    let send = hosts.exec_in_network(2, &send).expect("the routes are listed");
-    assert_eq!(send.lines().count(), 3, "{send}");
+    let send_to = |address: &str| format!("echo {CANARY} >/dev/udp/{address}/9\n");
+    let pods = hosts.exec_in_network(2, "ip route show table 5182 | awk '{ print $1 }' | sed 's,0/24,2,'");
+    let to_pods: String = pods.expect("the routes are listed").lines().map(send_to).collect();
+    assert_eq!(to_pods.lines().count(), 2, "{to_pods}");
+    let to_all = send_to(&hosts.address(3).to_string()) + &to_pods;
 
-    let capture = Capture::start(world);
     let signal =
         |name| hosts.exec(2, &format!("systemctl kill --kill-whom=main --signal={name} castrum-wireguard"));
-    for fault in [
-        "nft flush ruleset",
-        "ip rule delete priority 71; ip rule delete priority 73",
-        "ip link delete castrum-wg",
-    ] {
+    let send_after = |fault: &str, send: &str| {
         signal("STOP");
         hosts.exec_in_network(2, &format!("{fault}; bash -c '{send}' || true")).expect("the fault is caused");
         signal("CONT");
         all_pods_reach_each_other(world);
+    };
+    let delete_rules = "for priority in 69 71 73; do ip rule delete priority $priority; done";
+
+    let capture = Capture::start(world);
+    for fault in ["nft flush ruleset", delete_rules, "ip link delete castrum-wg"] {
+        send_after(fault, &to_all);
     }
     assert_no_clear_text(capture);
+
+    // With both faults at once, only the packets for pods stay in the tunnel.
+    let capture = Capture::start(world);
+    send_after(&format!("nft flush ruleset; {delete_rules}"), &to_pods);
+    let (has_canary, packets) = capture.finish(CANARY, "udp port 9");
+    assert!(!has_canary && packets.is_empty(), "canary: {has_canary}\n{packets}");
 }
 
 fn move_keeps_rows_and_secrets(world: &TestCluster, layout: &Value, ingress: &dyn Fn() -> String) {

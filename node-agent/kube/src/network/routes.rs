@@ -16,7 +16,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::attachments::Attachment;
-use super::{Backend, Network, device, mac_address};
+use super::{Args, Backend, Network, device, mac_address};
 
 /// One entry of a kernel table. Routes sort last, because they need the other entries.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,14 +36,15 @@ pub enum Entry {
     },
 }
 
-pub fn desired(network: &Network, service_cidr: Ipv4Net) -> BTreeSet<Entry> {
+pub fn desired(args: &Args, network: &Network) -> BTreeSet<Entry> {
     // These routes keep packets for unused addresses off the node's network. Without any route, a connection to a
     // Service would also fail before kube-proxy's rules see it.
-    let local =
-        [network.own_range, service_cidr].map(|destination| Entry::Route { destination, gateway: None });
+    let to_device =
+        |pods| [pods, args.service_cidr].map(|destination| Entry::Route { destination, gateway: None });
 
+    // The tunnel has its own routes to other nodes' pods. This one remains if another program deletes the rules that select those.
     if network.backend == Backend::WireGuard {
-        return local.into();
+        return to_device(args.pod_cidr).into();
     }
 
     let remote = network.peers.iter().flat_map(|peer| {
@@ -54,7 +55,7 @@ pub fn desired(network: &Network, service_cidr: Ipv4Net) -> BTreeSet<Entry> {
             Entry::Route { destination: peer.range, gateway: Some(gateway) },
         ]
     });
-    remote.chain(local).collect()
+    remote.chain(to_device(network.own_range)).collect()
 }
 
 /// Makes `desired` the only entries of the device. An entry that fails does not hold up the others.
