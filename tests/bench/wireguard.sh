@@ -12,7 +12,13 @@ near=$!
 unshare --net sleep infinity &
 far=$!
 sleep 1
-nsenter --target $near --net ip link add wire type veth peer name wire netns $far
+
+# Both tunnels cross the same bridge, which stands for the network between two machines.
+address=$(nsenter --target "$node" --net hostname -I | cut -d' ' -f1)
+bridge=$(ip route get "$address" | awk '{ print $3; exit }')
+for end in $near $far; do
+    ip link add "bench$end" master "$bridge" up type veth peer name wire netns "$end"
+done
 
 # in_node PID COMMAND...: runs a program of the node in the network of that process.
 in_node() { nsenter --target "$node" --mount --root --net="/proc/$1/ns/net" "${@:2}"; }
@@ -30,9 +36,9 @@ connect() {
 
     in_node "$1" sh -ec "
         cat >/run/$device.key
-        $programs/wg set $device listen-port 51820 private-key /run/$device.key peer $peer endpoint 192.0.2.$4:51820 allowed-ips 0.0.0.0/0
-        ip address add 192.0.2.$2/24 dev wire; ip link set wire up
-        ip address add 198.51.100.$2/24 dev $device; ip link set $device mtu 1420 up" <<<"${keys[$1]}"
+        $programs/wg set $device listen-port 51820 private-key /run/$device.key peer $peer endpoint 198.18.0.$4:51820 allowed-ips 0.0.0.0/0
+        ip address add 198.18.0.$2/24 dev wire; ip link set wire up
+        ip address add 198.18.1.$2/24 dev $device; ip link set $device mtu 1420 up" <<<"${keys[$1]}"
 }
 connect $near 1 $far 2
 connect $far 2 $near 1
@@ -43,7 +49,7 @@ done
 sleep 1
 
 pod_address=$(nsenter --target "$server" --net hostname -I | cut -d' ' -f1)
-rate() { nsenter --target "$1" --net iperf3 --client "$2" --time 5 --omit 1 --format m | awk '/receiver/ { print $7 }'; }
+rate() { nsenter --target "$1" --net iperf3 --client "$2" --connect-timeout 5000 --time 5 --omit 1 --format m | awk '/receiver/ { print $7 }'; }
 for _ in $(seq "$repeats"); do
-    echo "$(rate "$client" "$pod_address") $(rate $near 198.51.100.2)"
+    echo "$(rate "$client" "$pod_address") $(rate $near 198.18.1.2)"
 done
