@@ -174,17 +174,17 @@ fn lost_rules_let_no_clear_text_out(world: &TestCluster, hosts: &ExistingHosts) 
     };
     let delete_rules = "for priority in 69 71 73; do ip rule delete priority $priority; done";
 
-    let capture = Capture::start(world);
-    for fault in ["nft flush ruleset", delete_rules, "ip link delete castrum-wg"] {
-        send_after(fault, &to_all);
-    }
-    assert_no_clear_text(capture);
-
     // With both faults at once, only the packets for pods stay in the tunnel.
     let capture = Capture::start(world);
     send_after(&format!("nft flush ruleset; {delete_rules}"), &to_pods);
     let (has_canary, packets) = capture.finish(CANARY, "udp port 9");
     assert!(!has_canary && packets.is_empty(), "canary: {has_canary}\n{packets}");
+
+    let capture = Capture::start(world);
+    for fault in ["nft flush ruleset", delete_rules, "ip link delete castrum-wg"] {
+        send_after(fault, &to_all);
+    }
+    assert_no_clear_text(capture);
 }
 
 fn move_keeps_rows_and_secrets(world: &TestCluster, layout: &Value, ingress: &dyn Fn() -> String) {
