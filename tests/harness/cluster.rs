@@ -75,6 +75,7 @@ impl Cluster {
             backup: None,
             alerts: Alerts::default(),
             https: None,
+            watch: castrum_config::blueprint::WatchPolicy::default(),
         };
         Self { blueprint, stack, record }
     }

@@ -16,6 +16,7 @@ use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::document::formats::parse_bucket_url;
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
 use crate::software::{BundleConfig, Release, RepositoryCredentials};
@@ -62,6 +63,8 @@ pub struct Blueprint {
     pub alerts: Alerts,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https: Option<Https>,
+    #[serde(default)]
+    pub watch: WatchPolicy,
 }
 
 impl Blueprint {
@@ -275,6 +278,31 @@ impl Https {
     }
 }
 
+/// The blueprint's `watch` section.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WatchPolicy {
+    /// Counted from the pass that found the node down.
+    pub reboot_after_seconds: u32,
+    /// Counted from the reboot.
+    pub replace_after_seconds: u32,
+    pub max_replacements_per_day: u32,
+    pub max_unhealthy_percent: u64,
+    /// `restoreVolumes.maxBackupAge`. `None` permits no restore.
+    pub max_backup_age_seconds: Option<u64>,
+}
+
+impl Default for WatchPolicy {
+    fn default() -> Self {
+        Self {
+            reboot_after_seconds: 300,
+            replace_after_seconds: 600,
+            max_replacements_per_day: 3,
+            max_unhealthy_percent: 40,
+            max_backup_age_seconds: None,
+        }
+    }
+}
+
 /// The blueprint's `alerts` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alerts {
@@ -435,6 +463,15 @@ pub struct StateBackendConfig {
     pub region: Option<String>,
     /// Seconds after which the lease expires unless it is renewed.
     pub lease_seconds: u32,
+}
+
+impl StateBackendConfig {
+    /// Parses a value of `state.url`. The other fields get their defaults.
+    pub fn from_url(url: &str) -> Option<Self> {
+        let (store, bucket, prefix) = parse_bucket_url(url)?;
+        let (bucket, prefix) = (bucket.to_owned(), prefix.to_owned());
+        Some(Self { store, bucket, prefix, endpoint: None, region: None, lease_seconds: 30 })
+    }
 }
 
 impl std::fmt::Display for StateBackendConfig {

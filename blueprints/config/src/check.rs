@@ -326,6 +326,7 @@ impl<'a> Validator<'a> {
             backup: raw.backup.clone(),
             alerts: raw.alerts.clone(),
             https: raw.https.clone(),
+            watch: raw.watch,
         })
     }
 }

@@ -90,6 +90,11 @@ impl Document {
         self.contains(&[Step::Key(compose::EXTENDS)])
     }
 
+    /// Whether the blueprint is YAML without a `state` section. It need not be valid otherwise.
+    pub fn has_local_state(&self) -> bool {
+        self.is_yaml() && !self.contains(&[Step::Key("state")])
+    }
+
     pub fn file(&self) -> &str {
         &self.source.file
     }

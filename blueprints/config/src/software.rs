@@ -21,14 +21,14 @@ pub struct Release {
     #[serde(skip)]
     pub has_own_namespace: bool,
     /// For a cloud's add-on, the site to whose variables `values` refer.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<SiteName>,
     /// YAML files with values, lowest precedence first. Loading a project merges them into `values`.
     pub values_files: Vec<String>,
     /// A value from an encrypted file is still its ciphertext.
     pub values: Map<String, Value>,
     /// The text of each values file that SOPS has encrypted.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub encrypted_files: BTreeMap<String, String>,
     /// The values file that last set each dotted path of `values`, for error messages.
     #[serde(skip)]

@@ -12,6 +12,7 @@ mod pins;
 mod sites;
 mod software;
 mod state;
+mod unattended;
 mod upgrade;
 
 use castrum_model::names::{ClusterId, ClusterName};
@@ -33,6 +34,7 @@ pub use pins::{ImageKey, LockedComponent, LockedImage, LockedStack, Pins};
 pub use sites::LockedSite;
 pub use software::{LockedChart, LockedContainerImage, SoftwarePins};
 pub use state::{ClusterState, PendingRebuild, PendingRestore, StateChange};
+pub use unattended::{DownNode, LastApply, RepairLog, RepairStep};
 pub use upgrade::{PinRollbackError, roll_back_pins, upgrade_pins};
 
 /// The version of the state file and of the lock file that this build reads and writes.

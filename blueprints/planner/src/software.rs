@@ -12,6 +12,7 @@ use crate::backup::is_newer;
 use crate::data_loss::DataLoss;
 pub use crate::data_loss::DeletedClaim;
 use crate::diff::ObjectChange;
+use crate::lock::ClusterState;
 pub use crate::plan::ReleaseAction;
 
 /// A map with a longer path counts as one value. A forged record could otherwise repeat a huge key for each of its values.
@@ -401,10 +402,13 @@ impl SoftwarePlan {
     }
 
     /// Keeps only the repairs that need no approval, so that one namespace cannot hold up the repairs in the others.
-    pub fn postpone_changes_that_need_approval(&mut self) {
+    pub fn postpone_changes_that_need_approval(&mut self, state: &ClusterState) {
+        let has_apply_failed = state.last_apply().is_some_and(|last| last.is_software_unfinished);
         let needs_approval = |change: &mut ReleaseChange| {
+            let continues_apply = has_apply_failed && change.status != Some(ReleaseStatus::Deployed);
             // Someone may have stopped a database on purpose, for example to restore its files.
             change.action != ReleaseAction::Repair
+                || continues_apply
                 || !change.scaled_down.is_empty()
                 || !change.edited.is_empty()
                 || self.deleted_claims.iter().any(|deleted| deleted.release == change.name)

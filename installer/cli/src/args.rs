@@ -188,7 +188,7 @@ pub enum Command {
     Upgrade(Upgrade),
     /// Roll back to the packages that were pinned before the last upgrade
     Rollback(Rollback),
-    /// Keep repairing drift; never applies a change of yours
+    /// Keep the cluster as it was last applied; never applies a change of yours
     Watch(Watch),
     /// Delete the cluster and all its resources and data
     Destroy(Destroy),

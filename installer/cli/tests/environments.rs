@@ -52,7 +52,6 @@ fn each_overlay_has_its_own_lock_file_and_an_omitted_variable_is_refused() {
     expect(dir, "plan staging.yaml --detailed-exitcode", 0, "");
     expect(dir, "--var agents=2 plan staging.yaml --var env=staging", 64, "both before and after");
     expect(dir, "apply production.yaml --yes", 24, "a value for the variable `agents`");
-    expect(dir, "watch -f production.yaml", 24, "a value for the variable `agents`");
     expect(dir, "apply production.yaml --yes --var agents=1", 0, "");
     expect(dir, "plan production.yaml --detailed-exitcode", 0, "");
     fs::copy(dir.join("staging.castrum.lock"), dir.join("production.castrum.lock")).expect("copied");

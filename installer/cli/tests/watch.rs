@@ -3,6 +3,7 @@
 mod program;
 
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -38,7 +39,7 @@ impl Drop for Running {
 impl Project {
     fn applied() -> Self {
         let project = Self(tempfile::tempdir().expect("a directory"));
-        fs::write(project.0.path().join("cluster.yaml"), BLUEPRINT).expect("written");
+        project.write("cluster.yaml", BLUEPRINT);
         project.run("apply --yes", 0);
         project
     }
@@ -53,12 +54,22 @@ impl Project {
         fs::read_to_string(self.0.path().join(file)).expect("the file exists")
     }
 
+    fn write(&self, file: &str, text: &str) {
+        fs::write(self.0.path().join(file), text).expect("written");
+    }
+
+    fn inputs_file(&self) -> PathBuf {
+        let files: Vec<_> =
+            fs::read_dir(self.0.path().join(".castrum/inputs")).expect("a directory").flatten().collect();
+        assert_eq!(files.len(), 1, "{files:?}");
+        files[0].path()
+    }
+
     /// Watches until `expected` is printed and for a few more passes, then sends SIGTERM. Returns the output.
     fn watch_until(&self, expected: &str) -> String {
         let log = File::create(self.0.path().join("log")).expect("a file");
         let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
-        command.args(["watch", "--interval", "1s", "--alert-command"]);
-        command.arg("echo \"sent $CASTRUM_ALERT $CASTRUM_ALERT_STATUS\"").current_dir(self.0.path());
+        command.args(["watch", "--interval", "1s"]).current_dir(self.0.path());
         command.env_clear().env("HOME", self.0.path()).env("PATH", "/usr/bin:/bin").stderr(log);
         let mut running = Running(command.spawn().expect("castrum runs"));
         let started = Instant::now();
@@ -86,15 +97,110 @@ fn watch_starts_a_stopped_machine_and_then_starts_no_more_runs() {
 }
 
 #[test]
-fn watch_reports_an_edited_blueprint_once_and_does_not_apply_it() {
+fn watch_repairs_the_applied_cluster_and_leaves_the_edited_files_alone() {
     let project = Project::applied();
-    let lock = project.read(".castrum/state.json");
-    fs::write(project.0.path().join("cluster.yaml"), BLUEPRINT.replace("count: 2", "count: 3"))
-        .expect("written");
-    let output = project.watch_until("sent waiting firing");
-    assert_eq!(output.matches("sent ").count(), 1, "{output}");
-    assert!(output.ends_with("sent waiting firing\n"), "{output}");
-    assert_eq!(project.read(".castrum/state.json"), lock);
+    let lock = project.read("castrum.lock");
+    project.run("node power off agents-1 --yes", 0);
+    project.write("cluster.yaml", &BLUEPRINT.replace("count: 2", "count: 3, typo: true"));
+    project.write("castrum.lock", "<<<<<<< HEAD");
+
+    let output = project.watch_until("repaired the cluster");
+    assert!(!output.contains("agents-3") && !output.contains("alert waiting"), "{output}");
+    assert_eq!(project.read("castrum.lock"), "<<<<<<< HEAD");
+
+    project.write("cluster.yaml", BLUEPRINT);
+    project.write("castrum.lock", &lock);
+    project.run("plan --detailed-exitcode", 0);
+}
+
+#[test]
+fn watch_finds_no_change_without_the_files_and_variables_of_the_apply() {
+    let project = Project(tempfile::tempdir().expect("a directory"));
+    let files = [
+        ("check.sh", "#!/bin/sh\n"),
+        ("motd", "hello"),
+        ("values.yaml", "env: { MODE: fast }"),
+        ("password", "from-a-file"),
+        ("objects.yaml", "{ apiVersion: v1, kind: ConfigMap, metadata: { name: plain } }"),
+    ];
+    for (file, text) in files {
+        project.write(file, text);
+    }
+    project.write(
+        "cluster.yaml",
+        r#"
+apiVersion: castrum/v1
+name: small
+variables: { agents: {} }
+sites: { here: { provider: sim, host: { files: [{ path: /etc/motd, source: motd }] } } }
+groups:
+  masters: { role: master, ingress: true }
+  agents: { role: agent, count: "${var.agents}" }
+checks: { own: { description: It works., run: check.sh } }
+alerts: { webhook: "file:password" }
+software:
+  db: { chart: castrum/postgresql, secrets: { password: "file:password" } }
+  web: { chart: castrum/app, valuesFiles: [values.yaml], values: { image: a } }
+  plain: { manifests: ./objects.yaml }
+"#,
+    );
+    project.run("apply --yes --var agents=2", 0);
+    for (file, _) in files {
+        fs::remove_file(project.0.path().join(file)).expect("the file is deleted");
+    }
+
+    let state = project.read(".castrum/state.json");
+    assert_eq!(project.watch_until(""), "");
+    assert_eq!(project.read(".castrum/state.json"), state);
+    fs::remove_file(project.0.path().join(".castrum/releases.json")).expect("the releases are deleted");
+    project.watch_until("the install of the release `plain` needs approval");
+}
+
+#[test]
+fn change_of_the_policy_needs_approval() {
+    let project = Project::applied();
+    project
+        .write("cluster.yaml", &format!("{BLUEPRINT}watch: {{ restoreVolumes: {{ maxBackupAge: 2d }} }}\n"));
+    let plan = program::castrum(project.0.path(), &["plan", "--detailed-exitcode"]);
+    let text = String::from_utf8_lossy(&plan.stdout);
+    assert!(plan.status.code() == Some(2) && text.contains("restoreVolumes.maxBackupAge"), "{text}");
+
+    project.run("apply", 64);
+    project.run("apply --yes", 0);
+    project.run("plan --detailed-exitcode", 0);
+}
+
+#[test]
+fn watch_of_another_version_changes_nothing() {
+    let project = Project::applied();
+    project.run("node power off agents-1 --yes", 0);
+    let field = format!(r#""castrum_version": "{}""#, env!("CARGO_PKG_VERSION"));
+    let state = project.read(".castrum/state.json").replace(&field, r#""castrum_version": "9.0.0""#);
+    // The masters' copy is then an earlier version, as if that Castrum had changed the state many times.
+    let state = state.replacen(r#""serial": "#, r#""serial": 1000"#, 1);
+    project.write(".castrum/state.json", &state);
+
+    let output = project.watch_until("Castrum 9.0.0 ran the last `apply`");
+    assert!(output.contains("alert node-down firing"), "{output}");
+    assert_eq!(project.read(".castrum/state.json"), state);
+}
+
+#[test]
+fn watch_refuses_earlier_inputs_until_apply_stores_them_again() {
+    let project = Project::applied();
+    let first = project.inputs_file();
+    let earlier = fs::read(&first).expect("a file");
+    project.run("apply --yes", 0);
+    assert_eq!(project.inputs_file(), first);
+
+    project.run("scale agents=3 --yes", 0);
+    fs::write(project.inputs_file(), &earlier).expect("written");
+    fs::write(first, earlier).expect("written");
+    project.watch_until("are missing or altered; run `castrum apply`");
+
+    project.run("apply --yes", 0);
+    project.run("node power off agents-3 --yes", 0);
+    project.watch_until("repaired the cluster");
 }
 
 #[test]
@@ -102,7 +208,7 @@ fn watch_pauses_while_the_master_is_down() {
     let project = Project::applied();
     project.run("node power off masters-1 --yes", 0);
     let journal = project.read(".castrum/journal.jsonl");
-    let output = project.watch_until("sent paused firing");
+    let output = project.watch_until("alert paused firing");
     assert!(output.contains("only 0 of 1 masters are reachable"), "{output}");
     assert_eq!(project.read(".castrum/journal.jsonl"), journal);
 }
@@ -112,14 +218,20 @@ fn watch_leaves_a_cordoned_node_off_and_still_reports_nodes_that_are_down() {
     let project = Project::applied();
     project.run("node cordon agents-1", 0);
     project.run("node power off agents-1 --yes", 0);
-    let output = project.watch_until("sent node-down firing");
-    assert!(output.contains("sent waiting firing") && !output.contains("repaired"), "{output}");
+    let output = project.watch_until("alert node-down firing");
+    assert!(output.contains("alert waiting firing") && !output.contains("repaired"), "{output}");
 }
 
 #[test]
 fn watch_rejects_options_that_it_would_ignore() {
     let project = Project::applied();
-    for command in ["watch --yes", "apply --yes --interval 5m", "watch --interval 5"] {
+    for command in [
+        "watch --yes",
+        "apply --yes --interval 5m",
+        "watch --interval 5",
+        "watch --replace-after 10m --allow-data-loss",
+        "watch --state bucket",
+    ] {
         project.run(command, 64);
     }
 }

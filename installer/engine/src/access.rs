@@ -1,6 +1,7 @@
 //! Reaches and observes a cluster through its providers, SSH, its node agents and the Kubernetes API.
 
 pub(crate) mod admin_cert;
+pub(crate) mod admin_router;
 pub(crate) mod backup_store;
 pub(crate) mod bastions;
 pub(crate) mod boot;

@@ -22,6 +22,7 @@ pub(crate) mod intent;
 pub(crate) mod operation;
 pub(crate) mod out_of_service;
 pub(crate) mod prepare;
+pub(crate) mod quorum;
 pub(crate) mod releases;
 pub(crate) mod report;
 pub(crate) mod revision;

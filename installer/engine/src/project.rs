@@ -1,6 +1,7 @@
 //! Loads and validates a blueprint. The result is a [`context::Context`]. Nothing here contacts a cluster.
 
 pub(crate) mod add_ons;
+pub(crate) mod applied_inputs;
 pub(crate) mod blueprint_edit;
 pub(crate) mod checkout;
 pub(crate) mod context;

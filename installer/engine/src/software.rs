@@ -21,7 +21,6 @@ use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::kubernetes::refusals;
 use castrum_software::secrets::{KnownSecrets, PLACEHOLDER, placeholder};
-use castrum_software::sops::Plaintexts;
 use castrum_software::sources::{self, Charts};
 use castrum_software::{Deployment, ErrorKind, Review, security, sops};
 use castrum_state::events::Events;
@@ -55,6 +54,12 @@ pub(crate) struct Software {
 impl Software {
     /// Downloads the charts that are not cached, and validates the releases' values against them. Writes no lock file.
     pub(crate) async fn load(context: &Context, mut pins: SoftwarePins) -> Result<Self, Error> {
+        if context.applied.is_some() {
+            let mut charts = context.charts.clone();
+            charts.retain(|name, _| pins.charts.contains_key(name));
+            return Ok(Self { charts, pins });
+        }
+
         let mut charts = Charts::new();
         if !context.blueprint.software.is_empty() {
             let cache = &cache()?;
@@ -131,8 +136,7 @@ impl Software {
             let mut public_values = release.values.clone();
             let in_release =
                 |error: Error| Error { message: format!("`software.{name}`: {}", error.message), ..error };
-            let plaintexts =
-                if context.is_checkout { Plaintexts::placeholders() } else { Plaintexts::default() };
+            let plaintexts = &mut context.plaintexts(name);
             let mut secrets =
                 values_files::decrypt_with(plaintexts, &mut release, Some(chart)).map_err(in_release)?;
             if let Some(https) = &context.blueprint.https {
@@ -400,8 +404,9 @@ fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSour
         SecretSource::Env(name) => SecretRef::Env(name.clone()),
         SecretSource::File(path) => SecretRef::File(path.into()),
     };
-    let secret = reference
-        .resolve(&context.base_dir)
+    let secret = context
+        .secrets
+        .read(&reference)
         .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
     if sops::has_ciphertext(secret.expose()) {
         return Err(values_files::leftover_ciphertext("an entry of `secrets`"));

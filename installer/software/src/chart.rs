@@ -74,7 +74,7 @@ pub struct Package {
 
 /// Makes a package a reference to the upstream chart with the same name and version. The package's `values.yaml` has the
 /// values that fit the cluster.
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct AddOn {
     /// The URL of the chart's repository. Without it, the package has its own templates.

@@ -65,13 +65,32 @@ fn remove_comments(value: &mut Value) {
 #[derive(Default)]
 pub struct Plaintexts {
     known: BTreeMap<String, Value>,
-    uses_placeholders: bool,
+    source: Source,
+}
+
+#[derive(Default, PartialEq, Eq)]
+enum Source {
+    #[default]
+    Sops,
+    Placeholders,
+    /// No further plaintext becomes known.
+    Stored,
 }
 
 impl Plaintexts {
     /// Never runs `sops`, and takes a placeholder for the plaintext of each ciphertext.
     pub fn placeholders() -> Self {
-        Self { uses_placeholders: true, ..Self::default() }
+        Self { source: Source::Placeholders, ..Self::default() }
+    }
+
+    /// Never runs `sops`, and knows only the result of an earlier [`Self::into_known`].
+    pub fn stored(known: BTreeMap<String, Value>) -> Self {
+        Self { known, source: Source::Stored }
+    }
+
+    /// The plaintexts, by ciphertext.
+    pub fn into_known(self) -> BTreeMap<String, Value> {
+        self.known
     }
 
     /// Returns the decrypted documents of a YAML or JSON file. Fails if `sops` is missing, has no key, or finds the file altered.
@@ -79,10 +98,12 @@ impl Plaintexts {
         let mut encrypted = parse(name, text)?;
         encrypted.iter_mut().for_each(remove_metadata);
 
-        if self.uses_placeholders {
+        if self.source == Source::Placeholders {
             for ciphertext in encrypted.iter().flat_map(ciphertexts) {
                 self.known.insert(ciphertext.clone(), placeholder(&ciphertext));
             }
+        }
+        if self.source != Source::Sops {
             for document in &mut encrypted {
                 self.substitute(document);
             }

@@ -1,5 +1,6 @@
 //! References to secrets in provider settings. A blueprint never contains the secret itself.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
@@ -47,6 +48,29 @@ impl SecretRef {
         value.map(Secret).map_err(|cause| {
             Failure::denied(format!("failed to read the secret `{self}`: {cause}")).with_hint(hint)
         })
+    }
+}
+
+/// The place from which a command takes the secrets that a blueprint refers to.
+#[derive(Clone, derive_more::Debug)]
+pub enum SecretReader {
+    /// The environment and the files of this machine. Relative paths start in this directory.
+    Local(PathBuf),
+    /// The values that an earlier command has read, by reference.
+    Stored(#[debug(skip)] BTreeMap<String, String>),
+}
+
+impl SecretReader {
+    pub fn read(&self, reference: &SecretRef) -> Result<Secret, Failure> {
+        match self {
+            Self::Local(base_dir) => reference.resolve(base_dir),
+            Self::Stored(values) => {
+                values.get(&reference.to_string()).cloned().map(Secret).ok_or_else(|| {
+                    Failure::denied(format!("the last `apply` did not store the secret `{reference}`"))
+                        .with_hint("run `castrum apply` on a machine that has it")
+                })
+            }
+        }
     }
 }
 

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::app::{App, IDLE};
 use super::{FAILED, REFUSED, backup_key, records, run, sql};
+use crate::e2e::watch::await_output;
 use crate::kubernetes::{apply, assert_printed, printed, workloads};
 use crate::volumes::{assert_ends, disable_monitoring};
 use crate::world::{
@@ -182,9 +183,8 @@ fn problems_of_one_claim_fire_and_clear(world: &TestCluster, bucket: &Bucket) {
     back_up_and_verify(FAILED, "failed its test");
     let time = current_time();
 
-    let command = r#"echo "$CASTRUM_ALERT_STATUS $CASTRUM_ALERT $CASTRUM_ALERT_MESSAGE" >>alerts"#;
-    let watch = world.start(&["watch", "--interval=5s", "--alert-command", command]);
-    await_alerts(world, "firing", &subject);
+    let watch = world.start(&["watch", "--interval=5s"]);
+    await_alerts(&watch, "firing", &subject);
     let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
     assert_printed(&status, &[&format!("! {subject}: the annotation"), "has failed its test"]);
     assert_eq!(subjects_with_problems(world), [subject.as_str(); 2]);
@@ -193,7 +193,7 @@ fn problems_of_one_claim_fire_and_clear(world: &TestCluster, bucket: &Bucket) {
     app.write("good");
     app.annotate("backup", "freeze");
     back_up_and_verify(0, ", checked");
-    await_alerts(world, "resolved", &subject);
+    await_alerts(&watch, "resolved", &subject);
     assert_eq!(subjects_with_problems(world), Vec::<Value>::new());
 
     watch.interrupt();
@@ -202,13 +202,9 @@ fn problems_of_one_claim_fire_and_clear(world: &TestCluster, bucket: &Bucket) {
     world.kubectl_line("wait --for=delete --timeout=3m pvc/data-faulty-0");
 }
 
-fn await_alerts(world: &TestCluster, status: &str, subject: &str) {
+fn await_alerts(watch: &RunningProcess, status: &str, subject: &str) {
     for name in ["invalid-annotation", "verification-failed"] {
-        let line = format!("{status} {name} {subject}: ");
-        poll_until(SETTLE_TIMEOUT, &line, || {
-            let alerts = fs::read_to_string(world.dir().join("alerts")).unwrap_or_default();
-            if alerts.contains(&line) { Ok(()) } else { Err(alerts) }
-        });
+        await_output(watch, &format!("alert {name} {status}: {subject}: "));
     }
 }
 

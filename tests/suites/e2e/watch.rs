@@ -62,9 +62,6 @@ fn install_unit(world: &TestCluster, hosts: &ExistingHosts) {
             mv /srv/castrum/.cache /var/lib/castrum-watch
             chown -R castrum: /srv/castrum /var/lib/castrum-watch
             (umask 077 && echo correct horse battery >/etc/castrum-watch.passphrase)
-            cd /
-            CASTRUM_KEYRING_PASSPHRASE='correct horse battery' runuser -u castrum -- \
-                /usr/local/bin/castrum apply /srv/castrum/cluster.yaml --yes
             sed -E 's/^#(LoadCredential|Environment)=/\\1=/' >/etc/systemd/system/castrum-watch.service <<'UNIT'\n{unit}UNIT
             systemctl enable castrum-watch"
         ),

@@ -36,7 +36,7 @@ fn bring_masters_back_after_failure(world: &TestCluster) {
 }
 
 /// Empty if the call fails.
-fn etcdctl(world: &TestCluster, master: &str, args: &str) -> String {
+pub(crate) fn etcdctl(world: &TestCluster, master: &str, args: &str) -> String {
     let line = format!(
         "cd /opt/castrum/active/etcd && store/usr/bin/etcdctl --endpoints https://127.0.0.1:2379 \
          --cacert secrets/etcd-ca.crt --cert secrets/member.crt --key secrets/member.key {args} || true"

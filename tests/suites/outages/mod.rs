@@ -4,7 +4,7 @@ mod alerts;
 pub(crate) mod certificates;
 pub(crate) mod client;
 mod database;
-mod etcd;
+pub(crate) mod etcd;
 mod health;
 pub(crate) mod output;
 mod removal;

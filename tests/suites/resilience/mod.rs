@@ -4,3 +4,4 @@ mod decommission;
 mod hooks;
 mod interruptions;
 mod unattended;
+mod watch;

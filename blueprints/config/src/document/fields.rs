@@ -4,6 +4,7 @@ mod alerts;
 mod backup;
 mod host;
 mod https;
+mod watch;
 
 use castrum_model::diagnostic::did_you_mean;
 use itertools::Itertools;
@@ -206,6 +207,7 @@ pub(crate) static BLUEPRINT: Record = Record {
         backup::BACKUP_FIELD,
         alerts::ALERTS_FIELD,
         https::HTTPS_FIELD,
+        watch::WATCH_FIELD,
     ],
 };
 

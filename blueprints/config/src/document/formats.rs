@@ -24,6 +24,9 @@ pub(crate) enum StringFormat {
     Duration,
     /// The lifetime of a certificate.
     Lifetime,
+    /// Like `Duration`, but it may be days long.
+    Age,
+    Percentage,
     Memory,
     Disk,
     Port,
@@ -131,6 +134,10 @@ impl StringFormat {
                 "^[1-9][0-9]{0,3}[mhd]$",
                 "write a whole number and `m`, `h` or `d`, as in `90d`; from `8m` to `3650d`",
             ),
+            Self::Age => {
+                ("an age", "^[1-9][0-9]{0,3}[mhd]$", "write a whole number and `m`, `h` or `d`, as in `2d`")
+            }
+            Self::Percentage => ("a percentage", "^[1-9][0-9]{0,2}%$", "write a value from `1%` to `100%`"),
             Self::Memory => (
                 "an amount of memory",
                 "^[1-9][0-9]{0,6}(MiB|GiB|TiB)$",
@@ -376,6 +383,8 @@ impl StringFormat {
             Self::Name => is_label(text),
             Self::Duration => seconds(text).is_some(),
             Self::Lifetime => lifetime_seconds(text).is_some(),
+            Self::Age => age_seconds(text).is_some(),
+            Self::Percentage => percentage(text).is_some(),
             Self::Memory => mebibytes(text).is_some(),
             Self::Disk => gibibytes(text).is_some(),
             Self::Port => OpenPort::parse(text).is_some(),
@@ -592,10 +601,18 @@ pub fn seconds(text: &str) -> Option<u32> {
     u32::try_from(duration(text)?.as_secs()).ok().filter(|seconds| *seconds <= 86_400)
 }
 
+const DAY_SECONDS: u64 = 86_400;
+
+pub(crate) fn age_seconds(text: &str) -> Option<u64> {
+    amount(text, 4, &[("m", 60), ("h", 3600), ("d", DAY_SECONDS)])
+}
+
 pub(crate) fn lifetime_seconds(text: &str) -> Option<u64> {
-    const DAY: u64 = 86_400;
-    let seconds = amount(text, 4, &[("m", 60), ("h", 3600), ("d", DAY)])?;
-    (MIN_LIFETIME_SECONDS..=3650 * DAY).contains(&seconds).then_some(seconds)
+    age_seconds(text).filter(|seconds| (MIN_LIFETIME_SECONDS..=3650 * DAY_SECONDS).contains(seconds))
+}
+
+pub(crate) fn percentage(text: &str) -> Option<u64> {
+    amount(text, 3, &[("%", 1)]).filter(|share| *share <= 100)
 }
 
 pub(crate) fn mebibytes(text: &str) -> Option<u64> {

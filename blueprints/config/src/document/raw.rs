@@ -18,14 +18,14 @@ use serde_json::Value;
 
 use super::fields::BLUEPRINT;
 use super::formats::{
-    gibibytes, lifetime_seconds, mebibytes, parse_bucket_url, parse_chart, parse_secret, seconds,
+    age_seconds, gibibytes, lifetime_seconds, mebibytes, parse_chart, parse_secret, percentage, seconds,
 };
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
     Access, AlertTarget, Alerts, CustomCheck, Https, Limits, PreflightConfig, SourceOverride, StackConfig,
-    StateBackendConfig,
+    StateBackendConfig, WatchPolicy,
 };
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
@@ -55,6 +55,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) backup: Option<BackupSettings>,
     pub(crate) alerts: Alerts,
     pub(crate) https: Option<Https>,
+    pub(crate) watch: WatchPolicy,
 }
 
 /// A site as written.
@@ -256,6 +257,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         backup: read_backup(view.record("backup")),
         alerts: read_alerts(view.record("alerts")),
         https: read_https(view.record("https")),
+        watch: read_watch(view.record("watch")),
     };
     ssh::with_defaults(view, blueprint)
 }
@@ -270,6 +272,21 @@ fn read_alerts(alerts: View<'_>) -> Alerts {
         if parse_secret(&text).is_some() { AlertTarget::Secret(text) } else { AlertTarget::Url(text) }
     };
     Alerts { webhook: alerts.owned("webhook").map(target), heartbeat: alerts.owned("heartbeat").map(target) }
+}
+
+fn read_watch(watch: View<'_>) -> WatchPolicy {
+    let defaults = WatchPolicy::default();
+    WatchPolicy {
+        reboot_after_seconds: watch.read("rebootAfter", seconds).unwrap_or(defaults.reboot_after_seconds),
+        replace_after_seconds: watch.read("replaceAfter", seconds).unwrap_or(defaults.replace_after_seconds),
+        max_replacements_per_day: watch
+            .number("maxReplacementsPerDay")
+            .unwrap_or(defaults.max_replacements_per_day),
+        max_unhealthy_percent: watch
+            .read("maxUnhealthy", percentage)
+            .unwrap_or(defaults.max_unhealthy_percent),
+        max_backup_age_seconds: watch.record("restoreVolumes").read("maxBackupAge", age_seconds),
+    }
 }
 
 fn read_https(https: View<'_>) -> Option<Https> {
@@ -345,14 +362,11 @@ fn preflight_category(text: &str) -> Option<PreflightCategory> {
 }
 
 fn read_state(state: View<'_>) -> Option<StateBackendConfig> {
-    let (store, bucket, prefix) = parse_bucket_url(state.text("url")?)?;
     Some(StateBackendConfig {
-        store,
-        bucket: bucket.to_owned(),
-        prefix: prefix.to_owned(),
         endpoint: state.owned("endpoint"),
         region: state.owned("region"),
         lease_seconds: state.read("lease", seconds)?,
+        ..StateBackendConfig::from_url(state.text("url")?)?
     })
 }
 

@@ -420,10 +420,25 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("https.email", "ops@example.org", "dev@example.org"),
         ("https.server", "ops@example.org", "ops@example.org, server: https://ca/dir"),
         ("https.caFile", "ops@example.org", "ops@example.org, caFile: ./ca.pem"),
+        ("watch.rebootAfter", "groups:", "watch: { rebootAfter: 1s }\ngroups:"),
+        ("watch.replaceAfter", "groups:", "watch: { replaceAfter: 1s }\ngroups:"),
+        ("watch.maxReplacementsPerDay", "groups:", "watch: { maxReplacementsPerDay: 0 }\ngroups:"),
+        ("watch.maxUnhealthy", "groups:", "watch: { maxUnhealthy: 1% }\ngroups:"),
+        (
+            "watch.restoreVolumes.maxBackupAge",
+            "groups:",
+            "watch: { restoreVolumes: { maxBackupAge: 2d } }\ngroups:",
+        ),
     ];
     for (path, from, to) in changes {
         assert!(base.contains(from), "{from}");
-        assert_ne!(blueprint(&base.replacen(from, to, 1)), blueprint(base), "{path}");
+        let mut changed = blueprint(&base.replacen(from, to, 1));
+        assert_ne!(changed, blueprint(base), "{path}");
+
+        // `watch` acts on a stored copy. Only the loading of add-ons reads this flag.
+        changed.software.values_mut().for_each(|release| release.has_own_namespace = false);
+        let stored = serde_json::to_string(&changed).expect("JSON");
+        assert_eq!(serde_json::from_str(&stored).ok(), Some(changed), "{path}");
     }
     let leaves = fields::all().into_iter().filter(|(_, field)| field.shape.inner().1.is_none());
     // `compose` consumes these fields, and has its own tests.

@@ -9,7 +9,9 @@ use castrum_model::names::{ComponentName, NodeName, Role, SiteName, Timestamp};
 use castrum_model::wireguard::PeerList;
 use serde::{Deserialize, Serialize};
 
-use super::{AppliedConfig, AppliedConfigs, IrreversibleChanges, MachineConfigs, NodeLifecycle};
+use super::{
+    AppliedConfig, AppliedConfigs, IrreversibleChanges, LastApply, MachineConfigs, NodeLifecycle, RepairLog,
+};
 use crate::diff::Fields;
 
 /// The facts about a cluster that cannot be observed: members, operations in progress and the applied configuration.
@@ -48,6 +50,10 @@ pub struct ClusterState {
     applied_infrastructure: BTreeMap<String, Fields>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     backed_up_changes: IrreversibleChanges,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last_apply: Option<Box<LastApply>>,
+    #[serde(skip_serializing_if = "RepairLog::is_empty")]
+    repairs: Box<RepairLog>,
 }
 
 /// A restore in progress. Recording the snapshot gives every master the same one, even after an interruption.
@@ -153,6 +159,9 @@ pub enum StateChange {
         components: BTreeMap<ComponentName, AppliedConfig>,
         machines: MachineConfigs,
     },
+    /// Records the start or the progress of a person's change.
+    SetLastApply(LastApply),
+    SetRepairs(RepairLog),
     /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
@@ -229,6 +238,15 @@ impl ClusterState {
     /// The irreversible changes in progress for which a backup has been taken.
     pub fn backed_up_changes(&self) -> &IrreversibleChanges {
         &self.backed_up_changes
+    }
+
+    /// `None` until this version of Castrum has applied the cluster.
+    pub fn last_apply(&self) -> Option<&LastApply> {
+        self.last_apply.as_deref()
+    }
+
+    pub fn repairs(&self) -> &RepairLog {
+        &self.repairs
     }
 
     /// Whether the machine of `node` is marked for replacement.
@@ -368,6 +386,8 @@ impl ClusterState {
                     self.set_previous_role(node, None);
                 }
             }
+            StateChange::SetLastApply(last) => self.last_apply = Some(last.into()),
+            StateChange::SetRepairs(log) => *self.repairs = log,
             StateChange::Reset => *self = Self::default(),
         }
     }

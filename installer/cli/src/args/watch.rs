@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use castrum_config::document::duration;
-use castrum_engine::ops::MaxUnhealthy;
 use clap::Args;
 
 /// The options for running unattended.
@@ -12,24 +11,24 @@ pub struct Watch {
     /// The pause between passes
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
     pub interval: Duration,
-    /// Replaced by the blueprint's `backup` section
-    #[arg(long, hide = true, value_parser = parse_duration)]
-    pub backup_every: Option<Duration>,
-    /// Replaced by the blueprint's `backup` section
-    #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(1..), requires = "backup_every")]
-    pub keep: Option<u32>,
-    /// Replace the machine of an agent that has been down for this long, such as `10m`
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    pub replace_after: Option<Duration>,
-    /// With `--replace-after`: also replace a node whose volumes are then lost, and restore them from their backups
-    #[arg(long, requires = "replace_after")]
-    pub allow_data_loss: bool,
-    /// Pause all repairs while more than this number or percentage of nodes is down
-    #[arg(long, value_name = "LIMIT", default_value = "40%")]
-    pub max_unhealthy: MaxUnhealthy,
-    /// A shell command to run when an alert fires or is resolved
-    #[arg(long, value_name = "COMMAND")]
-    pub alert_command: Option<String>,
+    /// The bucket with the cluster's state, as in `state.url`. No blueprint is then read
+    #[arg(long, value_name = "URL")]
+    pub state: Option<String>,
+    /// With `--state`: the blueprint's `state.endpoint`
+    #[arg(long, value_name = "URL", requires = "state")]
+    pub endpoint: Option<String>,
+    /// With `--state`: the blueprint's `state.region`
+    #[arg(long, value_name = "NAME", requires = "state")]
+    pub region: Option<String>,
+    /// Options of Castrum 0.1.0, which the blueprint's sections `watch`, `backup` and `alerts` replace
+    #[arg(
+        long = "replace-after",
+        aliases = ["allow-data-loss", "max-unhealthy", "alert-command", "backup-every", "keep"],
+        hide = true,
+        num_args = 0..=1,
+        default_missing_value = ""
+    )]
+    pub removed: Vec<String>,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, &'static str> {

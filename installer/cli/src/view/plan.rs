@@ -474,6 +474,9 @@ impl Totals {
         if rounds == 0 && changes.changes_administrators {
             return format!("Plan: encrypt the keyring to other administrators. Afterwards {end}.");
         }
+        if rounds == 0 && changes.changes_watch_policy {
+            return format!("Plan: change the policy of `watch`. Afterwards {end}.");
+        }
         if rounds == 0 {
             let converged = forecast.progress == Progress::Converged;
             let verdict = if converged { "Nothing to do" } else { "No step is possible now" };

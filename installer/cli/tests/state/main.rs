@@ -6,6 +6,7 @@ mod azure;
 mod azurite;
 mod s3;
 mod team;
+mod watch;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -263,15 +264,15 @@ fn local_state_migrates_to_the_state_backend() {
     let alone = shared.lines().filter(|line| !line.starts_with("state:")).collect::<Vec<_>>().join("\n");
     fs::write(ada.path("cluster.yaml"), alone).expect("written");
     ada.run(&APPLY).assert(0, &[]);
-    let keyring = fs::read(ada.path(".castrum/keyring")).expect("a keyring");
+    let keys = ada.run(&["keys", "list"]).assert(0, &[]).out;
     let lock = ada.lock();
     assert!(s3.dump().is_empty(), "without a state backend, nothing should be uploaded");
 
     fs::write(ada.path("cluster.yaml"), shared).expect("written");
     assert!(ada.run(&["status"]).assert(0, &[]).out.contains("5 of 5 nodes healthy"));
     ada.run(&APPLY).assert(0, &[]);
-    assert!(s3.dump().values().any(|text| text.chars().map(|c| c as u8).eq(keyring.iter().copied())));
     ben.run(&APPLY).assert(0, &[]);
+    assert_eq!(ben.run(&["keys", "list"]).assert(0, &[]).out, keys);
     assert_eq!(ben.lock(), lock);
 }
 

@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -98,6 +99,26 @@ impl Checkout {
     /// Starts a command without waiting.
     pub fn spawn(&self, args: &[&str]) -> Running {
         Running(Some(self.command(args).spawn().expect("castrum runs")))
+    }
+
+    /// Like [`Self::spawn`], but standard error goes to the file `log`.
+    pub fn spawn_logged(&self, args: &[&str]) -> Running {
+        let log = fs::File::create(self.path("log")).expect("a file");
+        Running(Some(self.command(args).stderr(log).spawn().expect("castrum runs")))
+    }
+
+    /// Waits until that file has `text`, and returns its content.
+    #[track_caller]
+    pub fn await_log(&self, text: &str) -> String {
+        let until = Instant::now() + Duration::from_mins(1);
+        loop {
+            let log = read(&self.path("log"));
+            if log.contains(text) {
+                return log;
+            }
+            assert!(Instant::now() < until, "`{text}` is not in:\n{log}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
     }
 
     /// The path of `name` in the checkout.

@@ -128,7 +128,7 @@ pub(crate) fn path_in(storage: &dyn Storage, cluster: &ClusterId, file: Recovery
 fn bucket_storage(context: &Context, settings: &BackupSettings) -> Result<Arc<dyn Storage>, Error> {
     let reference = SecretRef::try_from(settings.credentials.clone())
         .map_err(|error| Error::new(ErrorClass::InvalidBlueprint, error.to_string()))?;
-    let credential = reference.resolve(&context.base_dir).map_err(|failure| {
+    let credential = context.secrets.read(&reference).map_err(|failure| {
         let message = format!("this machine has no credential for the backup bucket `{}`", settings.to);
         Error { class: ErrorClass::Preflight, ..Error::from(failure).context(message) }
     })?;

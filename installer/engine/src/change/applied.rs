@@ -1,58 +1,73 @@
-//! Records which inputs a person has applied, so that `watch` can tell drift from an edit. A plan cannot:
-//! a deleted machine and a raised `count` give the same steps.
+//! Records the inputs and the progress of a person's change, so that `watch` guards its result, but never continues it.
 
-use std::path::PathBuf;
-
+use castrum_config::blueprint::WatchPolicy;
 use castrum_model::names::Digest;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::lock::{ClusterRecord, LastApply, Pins, SoftwarePins, StateChange};
 use castrum_state::store::Project;
 
-use crate::access::environment::record_with_local_programs;
+use super::infrastructure::{WATCH_SECTION, policy_values};
+use super::report::PlanReport;
 use crate::error::Error;
+use crate::project::applied_inputs::{AppliedInputs, CASTRUM_VERSION};
 use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
-use crate::project::stack_secrets::pin_secrets;
-use crate::project::variables::refuse_omitted_variables;
+use crate::software::Software;
 
-fn path(project: &Project) -> PathBuf {
-    project.work_dir().join("applied")
-}
-
-/// Covers parts of the record too, because a run on another machine may have applied another blueprint.
-fn fingerprint(platform: PlatformSpec<'_>, record: &ClusterRecord) -> String {
-    let sources = platform.bundle_sources(&record.pins).unwrap_or_default();
-    let sources: Vec<_> = sources.values().map(castrum_artifacts::ArtifactSpec::digest).collect();
-    let applied = (record.state.applied_components(), record.state.applied_machines());
-    Digest::of_json(&(platform.blueprint, &platform.stack.digest, sources, &record.pins, applied)).to_string()
-}
-
-/// Records the current inputs as applied. A failed write is only logged, because it merely makes `watch` wait.
-pub(crate) fn record_applied(platform: PlatformSpec<'_>, project: &Project, record: &ClusterRecord) {
-    if let Err(error) = std::fs::write(path(project), fingerprint(platform, record)) {
-        tracing::warn!(%error, "failed to record the applied blueprint for `castrum watch`");
-    }
-}
-
-/// Describes the input that has changed since the last `apply`, if any.
-pub(crate) fn unapplied_input(
+/// Stores the inputs of the run, and marks in `record` the layers that it changes. A layer that it only repairs is not
+/// marked, so that a failure does not keep `watch` from the same repair. `is_requested` marks the platform in any case.
+pub(super) fn begin_apply(
     context: &Context,
-    record: &ClusterRecord,
-) -> Result<Option<&'static str>, Error> {
-    refuse_omitted_variables(&context.document, &record.pins)?;
-    let Ok(applied) = std::fs::read_to_string(path(&context.project)) else {
-        return Ok(Some("the blueprint was not applied from this directory yet"));
+    software: Option<&Software>,
+    report: &PlanReport,
+    is_requested: bool,
+    record: &mut ClusterRecord,
+) -> Result<(), Error> {
+    let inputs = AppliedInputs::collect(context, &record.pins, software.map(|software| &software.charts))?;
+    let inputs = inputs.write(&context.project, &record.pins.cluster_id)?;
+
+    // The policy takes effect now, also if the run fails.
+    let mut values = record.state.applied_infrastructure().clone();
+    values
+        .entry(WATCH_SECTION.to_owned())
+        .and_modify(|policy| *policy = policy_values(&context.blueprint.watch));
+    record.state.apply(StateChange::SetAppliedInfrastructure(values));
+
+    let platform = platform_digest(context, &record.pins);
+    let earlier = record.state.last_apply();
+    let has_other_pins = context
+        .project
+        .read_state()?
+        .is_none_or(|applied| platform_pins(&applied.pins) != platform_pins(&record.pins));
+    let is_platform_settled =
+        earlier.is_some_and(|last| last.platform == platform && !last.is_platform_unfinished);
+    let is_software_settled = earlier.is_none_or(|last| !last.is_software_unfinished);
+    record.state.apply(StateChange::SetLastApply(LastApply {
+        inputs,
+        castrum_version: CASTRUM_VERSION.to_owned(),
+        platform,
+        is_platform_unfinished: is_requested || has_other_pins || !is_platform_settled,
+        is_software_unfinished: !report.software.changes.is_empty()
+            || report.software.unobserved.is_some()
+            || !is_software_settled,
+    }));
+    Ok(())
+}
+
+/// Changes the record of the last `apply`, if there is one.
+pub(crate) fn update_last_apply(project: &Project, change: impl FnOnce(&mut LastApply)) -> Result<(), Error> {
+    let Some(mut last) = project.read_state()?.and_then(|record| record.state.last_apply().cloned()) else {
+        return Ok(());
     };
-    if applied != fingerprint(context.platform(), record) {
-        return Ok(Some("the blueprint, its stack or the lock file has changed"));
-    }
-    if record_with_local_programs(context.platform(), context.record()?)?.is_some_and(|local| {
-        local.pins.agent != record.pins.agent
-            || local.pins.agent_variants != record.pins.agent_variants
-            || local.pins.components != record.pins.components
-    }) {
-        return Ok(Some("the node agent or another program of Castrum has changed"));
-    }
-    let mut pins = record.pins.clone();
-    pin_secrets(context.platform(), &context.project, &context.base_dir, &mut pins)?;
-    Ok((pins != record.pins).then_some("a secret of the stack has changed"))
+    change(&mut last);
+    Ok(project.update_state(|record| record.state.apply(StateChange::SetLastApply(last)))?)
+}
+
+fn platform_digest(context: &Context, pins: &Pins) -> Digest {
+    let mut blueprint = context.blueprint.clone();
+    blueprint.software.clear();
+    blueprint.watch = WatchPolicy::default();
+    Digest::of_json(&(&pins.cluster_id, blueprint, &context.files))
+}
+
+fn platform_pins(pins: &Pins) -> Pins {
+    Pins { software: SoftwarePins::default(), previous_software: SoftwarePins::default(), ..pins.clone() }
 }

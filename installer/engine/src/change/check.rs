@@ -1,6 +1,7 @@
 //! The second stage of a change: the safety checks.
 
 use castrum_model::names::ResourceKind;
+use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{Action, EnsureStep};
 
 use super::intent::Goal;
@@ -99,6 +100,13 @@ impl<'a> Plan<'a> {
 impl<'a> CheckedPlan<'a> {
     pub(crate) fn plan(&self) -> &Plan<'a> {
         &self.plan
+    }
+
+    /// Adds a change on which no step depends. The run records it before its first step.
+    pub(crate) fn change_state(&mut self, change: StateChange) {
+        if let Some(next) = &mut self.plan.intent.next {
+            next.state.apply(change);
+        }
     }
 
     pub(super) fn into_parts(self) -> (Plan<'a>, NewImages) {

@@ -11,7 +11,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::firewall::is_api_open;
 use castrum_planner::health::{ClusterHealth, Diagnosis, ObservedApi};
-use castrum_planner::lock::{ClusterRecord, ImageKey, StateChange, machine_configs};
+use castrum_planner::lock::{ClusterRecord, ImageKey, LastApply, StateChange, machine_configs};
 use castrum_planner::plan::{Action, Forecast, Progress, Step};
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::unix_seconds;
@@ -19,7 +19,7 @@ use castrum_state::store::Project;
 use ring::rand::SystemRandom;
 
 use super::administrators;
-use super::applied::record_applied;
+use super::applied::{begin_apply, update_last_apply};
 use super::approve::{Approval, ApprovedPlan};
 use super::backups::restore::restore_claims;
 use super::backups::take::{back_up_before_irreversible, back_up_before_loss};
@@ -132,13 +132,7 @@ impl<'a> ApprovedPlan<'a> {
         {
             bucket::update_keyring(context, operation.frontend, None).await;
         }
-        let result = result?;
-
-        // `watch` must not resume a change that a person has interrupted.
-        if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
-            record_applied(context.platform(), &context.project, &result.record);
-        }
-        Ok(result)
+        result
     }
 }
 
@@ -200,6 +194,9 @@ impl Execution<'_> {
             let scope = if has_halted { ReleaseScope::Uninstalls } else { ReleaseScope::All };
             errors = operation.run(engine, Box::pin(self.change_releases(scope))).await?;
         }
+        let has_deployed =
+            is_converged && self.software.is_some() && errors.is_empty() && !engine.cancel.is_set();
+        self.end_apply(&record, is_converged, has_deployed).await?;
         errors.extend(restored.err());
         if !errors.is_empty() {
             failure.get_or_insert(ErrorClass::Software);
@@ -250,6 +247,27 @@ impl Execution<'_> {
             events: operation.recorder.take(),
             diagnoses,
         })
+    }
+
+    /// Lets `watch` act on the layers that the run has completed. `record` is from the start of the run.
+    async fn end_apply(
+        &self,
+        record: &ClusterRecord,
+        is_converged: bool,
+        has_deployed: bool,
+    ) -> Result<(), Error> {
+        let is_marked = |last: &LastApply| last.is_platform_unfinished || last.is_software_unfinished;
+        if self.is_unattended || !is_converged || !record.state.last_apply().is_some_and(is_marked) {
+            return Ok(());
+        }
+
+        let end = async {
+            update_last_apply(&self.operation.context.project, |last| {
+                last.is_platform_unfinished = false;
+                last.is_software_unfinished &= !has_deployed;
+            })
+        };
+        self.operation.run(&self.engine, end).await?
     }
 
     /// Drops `work` at the first cancellation. The outer error ends the run, as that of [`Operation::run`] does.
@@ -342,6 +360,9 @@ async fn start(
     let Plan { context, intent, preview, software, kept_passwords, report, .. } = plan;
     let project = &context.project;
     let deployed = &report.deployed_versions;
+    let stored = project.read_state()?.map(|stored| stored.state);
+    let is_requested = intent.goal != Goal::Apply
+        || intent.next.as_ref().is_some_and(|next| Some(&next.state) != stored.as_ref());
     let mut record = intent.next.take().map_or_else(|| context.record_or_new(), Ok)?;
     let masters = preview.masters(Some(&record))?;
     record.state.apply(StateChange::BeginInstallation);
@@ -353,7 +374,7 @@ async fn start(
         project.write_record(&record)?;
     }
     update_keyring_file(context, &record, intent.goal, kept_passwords)?;
-    pin_secrets(context.platform(), &context.project, &context.base_dir, &mut record.pins)?;
+    pin_secrets(context, &mut record.pins)?;
     if intent.goal != Goal::Restore {
         Box::pin(adopt_epoch(context, preview, &mut record)).await?;
     }
@@ -397,6 +418,9 @@ async fn start(
     preview.machine_drift.record(&mut record.state, &preview.desired, &preview.observed);
     begin_decommissions(&mut record.state, &preview.desired, &preview.observed);
     pin_identities(&preview.sites, &mut record).await?;
+    if !intent.goal.is_unattended() {
+        begin_apply(context, software.as_ref(), report, is_requested, &mut record)?;
+    }
     project.write_record(&record)?;
     let sites = context.sites(&record).await?;
     let desired = Desired {

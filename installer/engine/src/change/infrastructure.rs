@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::{Blueprint, NodeKind};
+use castrum_config::blueprint::{Blueprint, NodeKind, WatchPolicy};
 use castrum_config::document::Document;
 use castrum_config::host::HostFile;
 use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
@@ -15,6 +15,8 @@ use serde_json::json;
 
 use super::backups::bucket::{SECTION, section_values};
 
+pub(super) const WATCH_SECTION: &str = "watch";
+
 /// Precedes the digest that stands for a file that may hold a secret.
 const HIDDEN: &str = "hidden:";
 
@@ -25,6 +27,7 @@ pub(super) fn declared_values(
     desired: &Desired,
 ) -> BTreeMap<String, Fields> {
     let mut all = BTreeMap::from([(SECTION.to_owned(), section_values(blueprint))]);
+    all.insert(WATCH_SECTION.to_owned(), policy_values(&blueprint.watch));
     for (name, site) in &blueprint.sites {
         all.insert(format!("site {name}"), fields(&json!({ "settings": site.settings })));
     }
@@ -55,6 +58,17 @@ pub(super) fn declared_values(
         all.insert(format!("group {name}"), values);
     }
     all
+}
+
+pub(super) fn policy_values(policy: &WatchPolicy) -> Fields {
+    let duration = |seconds: u64| format!("{:#}", jiff::SignedDuration::from_secs(seconds.cast_signed()));
+    fields(&json!({
+        "rebootAfter": duration(policy.reboot_after_seconds.into()),
+        "replaceAfter": duration(policy.replace_after_seconds.into()),
+        "maxReplacementsPerDay": policy.max_replacements_per_day,
+        "maxUnhealthy": format!("{}%", policy.max_unhealthy_percent),
+        "restoreVolumes": { "maxBackupAge": policy.max_backup_age_seconds.map(duration) },
+    }))
 }
 
 /// Such as `443/tcp from anywhere to public-agent nodes`.
@@ -91,7 +105,16 @@ pub(super) fn changed_values(
     // The plan shows the section among the changes of the component that reads it.
     all.remove(SECTION);
 
-    let changes = all.into_iter().filter_map(|(object, declared)| {
+    differences(all, desired)
+}
+
+/// The part of [`changed_values`] that a run changes without any step.
+pub(super) fn changed_policy(blueprint: &Blueprint, desired: &Desired) -> Vec<ObjectChange> {
+    differences([(WATCH_SECTION.to_owned(), policy_values(&blueprint.watch))].into(), desired)
+}
+
+fn differences(declared: BTreeMap<String, Fields>, desired: &Desired) -> Vec<ObjectChange> {
+    let changes = declared.into_iter().filter_map(|(object, declared)| {
         let applied = desired.state.applied_infrastructure().get(&object)?;
         let fields = compare(applied, &declared, |_, value| {
             value.as_str().is_some_and(|text| text.starts_with(HIDDEN))

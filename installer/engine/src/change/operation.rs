@@ -1,7 +1,8 @@
 //! The common parts of every operation that changes a cluster: its exclusive lock, its journal and the result
 //! of its run.
 
-use std::sync::Arc;
+use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use castrum_model::names::{ClusterId, Role, Timestamp};
 use castrum_model::status::Phase;
@@ -12,7 +13,8 @@ use castrum_provider::{Clock, Fleet};
 use castrum_state::events::{Events, Listener, Recorder};
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use castrum_state::store::{
-    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease, user_at_host,
+    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, ProjectError, describe_lease,
+    user_at_host,
 };
 
 use super::approve::Approval;
@@ -24,6 +26,11 @@ use crate::files::cannot_write;
 use crate::notifier::Activity;
 use crate::project::context::Context;
 use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject, copy_state_to_masters};
+
+/// The verb of a pass of `watch`.
+pub(crate) const WATCH: &str = "watch";
+const PASS_NOTE: &str = "waiting for `castrum watch` to finish its pass; a repair can take minutes\n";
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// An operation in progress. It holds the project's file lock and, with remote state, the lease until it is dropped.
 pub(crate) struct Operation<'a> {
@@ -84,7 +91,8 @@ impl RunResult {
 }
 
 impl<'a> Operation<'a> {
-    /// Takes the file lock and any remote lease, waiting for a dead holder's to expire. Fails on a live one.
+    /// Takes the file lock and any remote lease, waiting for a dead holder's to expire. Fails on a live one, unless a person's
+    /// command finds a pass of `watch`.
     pub(crate) fn begin(
         context: &'a Context,
         frontend: &'a dyn Frontend,
@@ -99,19 +107,43 @@ impl<'a> Operation<'a> {
 
         project.create_work_dir()?;
         let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
-        let guard = CommandLock::take(&project.work_dir(), &holder)?;
+        let announced = Once::new();
+        let announce_pass = || announced.call_once(|| frontend.note(PASS_NOTE));
+        let await_pass = |other: &str| {
+            let waits = other == WATCH && verb != WATCH;
+            if waits {
+                announce_pass();
+                std::thread::sleep(LOCK_RETRY_DELAY);
+            }
+            waits
+        };
+
+        let guard = loop {
+            match CommandLock::take(&project.work_dir(), &holder) {
+                Err(ProjectError::Locked { verb: Some(other), .. }) if await_pass(&other) => {}
+                taken => break taken?,
+            }
+        };
         let operation =
             Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: Some(guard) };
 
         if let Some(remote) = project.remote() {
             let wait = |lease: &Lease| {
+                if lease.holder.verb == WATCH {
+                    return announce_pass();
+                }
                 frontend.note(&format!(
                     "the state is leased by {}; waiting {} s, then taking over the lease unless it is renewed\n",
                     describe_lease(lease),
                     lease.length_ms / 1000
                 ));
             };
-            remote.acquire_lease(&holder, &wait).map_err(|error| lease_error(&error, project))?;
+            loop {
+                match remote.acquire_lease(&holder, &wait) {
+                    Err(AcquireLeaseError::Held(lease)) if await_pass(&lease.holder.verb) => {}
+                    acquired => break acquired.map_err(|error| lease_error(&error, project))?,
+                }
+            }
             project.sync_with_backend()?;
         }
         Ok(operation)

@@ -83,7 +83,7 @@ pub(crate) async fn prepare<'a>(
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
         if intent.goal.is_unattended() {
-            report.software.postpone_changes_that_need_approval();
+            report.software.postpone_changes_that_need_approval(&preview.desired.state);
         }
         kept_passwords =
             administrators::passwords_in_use(&context.blueprint, software, record.as_ref(), &report.software);
@@ -303,7 +303,7 @@ async fn observe(
     current.pins.components.extend(upstream);
     Box::pin(check_other_architectures(context.platform(), &current.pins)).await?;
     if record.is_some() {
-        pin_secrets(context.platform(), &context.project, &context.base_dir, &mut current.pins)?;
+        pin_secrets(context, &mut current.pins)?;
     }
     if intent.goal.requires_health() {
         let age = if record.is_some() { ClusterAge::Existing } else { ClusterAge::New };

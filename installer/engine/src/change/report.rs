@@ -15,7 +15,7 @@ use castrum_planner::software::SoftwarePlan;
 use castrum_planner::volume_moves::PlannedMove;
 
 use super::billing::BilledItem;
-use super::infrastructure::{changed_addresses, changed_values};
+use super::infrastructure::{WATCH_SECTION, changed_addresses, changed_policy, changed_values};
 use super::revision::BaseRevision;
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
@@ -59,10 +59,15 @@ impl PlanReport {
         self.forecast.rounds.iter().any(|round| !round.steps.is_empty())
     }
 
+    pub fn changes_watch_policy(&self) -> bool {
+        self.infrastructure.iter().any(|change| change.object == WATCH_SECTION)
+    }
+
     /// Whether a run could change anything. Unlisted steps may follow a wait at the end of the forecast.
     pub(super) fn may_change(&self) -> bool {
         self.has_steps()
             || self.changes_administrators
+            || self.changes_watch_policy()
             || self.forecast.progress == Progress::Pending
             || !self.blocked_removals.is_empty()
             || self.data_loss.restores_claims()
@@ -74,6 +79,7 @@ impl PlanReport {
         let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
         self.has_steps()
             || self.changes_administrators
+            || self.changes_watch_policy()
             || has_failures
             || self.data_loss.restores_claims()
             || !self.software.is_empty()
@@ -121,6 +127,8 @@ impl Preview {
         if report.has_steps() {
             report.infrastructure = changed_values(platform.blueprint, document, &self.desired);
             report.infrastructure.extend(changed_addresses(&self.desired, &self.observed));
+        } else {
+            report.infrastructure = changed_policy(platform.blueprint, &self.desired);
         }
         Ok(report)
     }

@@ -237,6 +237,7 @@ pub(crate) fn clear_node_state(
     record.reset();
     record.serial += 1;
     project.replace_state(&record)?;
+    project.remove_inputs_files(None);
     let _ = std::fs::remove_file(project.work_dir().join(SIMULATED_RELEASES_FILE));
 
     if project.has_keyring()? {

@@ -27,7 +27,7 @@ pub use cluster::state::{forget, unlock};
 pub use cluster::upgrade::{
     PinChanges, UpgradeTarget, awaits_commit, check_upgrade, commit_upgrade, rollback, upgrade,
 };
-pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPass};
+pub use cluster::watch::{Watch, WatchAlert, WatchPass, send_alerts};
 pub use image::{
     ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, delete_image_as_user, list_images,
     list_images_as_user, push_image, push_image_as_user,
@@ -90,6 +90,7 @@ pub use crate::error::{Error, ErrorClass};
 pub use crate::files::{check_replaceable, read_blueprint, write_blueprint, write_file};
 pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
+pub use crate::project::applied_inputs::StateLocation;
 pub use crate::project::blueprint_edit::BlueprintEdit;
 pub use crate::project::context::{ChartRepositories, Context};
 pub use crate::project::platform::PlatformSpec;

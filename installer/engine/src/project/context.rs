@@ -10,15 +10,18 @@ use castrum_config::document::{Document, Findings, Problem, VariableInputs};
 use castrum_config::render::parse_templates;
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
-use castrum_model::names::{ClusterId, NodeName};
+use castrum_model::names::{ClusterId, NodeName, ReleaseName};
 use castrum_planner::desired::{Desired, renderer, resolve};
 use castrum_planner::lock::ClusterRecord;
+use castrum_provider::SecretReader;
 use castrum_software::chart::AddOn;
+use castrum_software::sops::Plaintexts;
 use castrum_software::sources::Charts;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::keyring::{keyring_owner, storage_of};
 use castrum_state::store::{Project, is_stream, random_bytes};
 
+use super::applied_inputs::Applied;
 use super::checkout::Checkout;
 use super::host_files::{file_inside, read_host_files};
 use super::platform::PlatformSpec;
@@ -46,6 +49,7 @@ pub struct Context {
     pub blueprint: Blueprint,
     /// The absolute path of the blueprint's directory.
     pub(crate) base_dir: PathBuf,
+    pub(crate) secrets: SecretReader,
     /// The stack's files and the scripts of the blueprint's custom checks.
     pub(crate) files: StackFiles,
     pub stack: Stack,
@@ -63,6 +67,8 @@ pub struct Context {
     pub(crate) is_observer: bool,
     /// Whether the files are a [`Checkout`]. Their author is not trusted, so no secret is read and no site is contacted.
     pub(crate) is_checkout: bool,
+    /// Set if the context was restored from the stored inputs of an `apply`, and not read from a blueprint.
+    pub(crate) applied: Option<Applied>,
 }
 
 impl Context {
@@ -145,18 +151,7 @@ impl Context {
         }
 
         let mut files = stack_files(&document, &blueprint, &project)?;
-        let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
-        let stack = stack.and_then(|stack| {
-            add_ons.iter().try_fold(stack, |stack, (name, add_on)| {
-                stack.with_add_on(name, &add_on.ports, &add_on.kernel_modules)
-            })
-        });
-        let stack = stack.map(|stack| stack.with_backup(blueprint.backup.clone()));
-        let stack = stack.map(|stack| stack.with_alerts(blueprint.alerts.clone()));
-        let stack = stack.map(|stack| stack.with_https(blueprint.https.clone()));
-        let stack = stack.and_then(|stack| stack.with_host_settings(&blueprint));
-        let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
-        let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
+        let stack = configured_stack(&files, &blueprint, &add_ons)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
 
         let (mut problems, answers) = validation::check(&blueprint, &stack);
@@ -181,6 +176,7 @@ impl Context {
         let context = Self {
             project: Arc::new(project),
             blueprint,
+            secrets: SecretReader::Local(base_dir.clone()),
             base_dir,
             files,
             stack,
@@ -193,6 +189,7 @@ impl Context {
             bastions: OnceLock::new(),
             is_observer: false,
             is_checkout: checkout.is_some(),
+            applied: None,
         };
         context.refuse_missing_builds()?;
         // Parse every template now, so that a syntax error is found before anything is created.
@@ -243,6 +240,15 @@ impl Context {
 
     pub fn repositories(&self) -> ChartRepositories<'_> {
         ChartRepositories { blueprint: &self.blueprint, base_dir: &self.base_dir }
+    }
+
+    /// The source of the values of `release` that SOPS has encrypted.
+    pub(crate) fn plaintexts(&self, release: &ReleaseName) -> Plaintexts {
+        match &self.applied {
+            Some(applied) => Plaintexts::stored(applied.plaintexts.get(release).cloned().unwrap_or_default()),
+            None if self.is_checkout => Plaintexts::placeholders(),
+            None => Plaintexts::default(),
+        }
     }
 
     /// The record; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.
@@ -331,7 +337,7 @@ impl Context {
     pub(crate) fn trust(&self, cluster: &ClusterId) -> Result<Arc<Trust>, Error> {
         let trust =
             Trust::open(self.project.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?;
-        Ok(Arc::new(trust.with_base_dir(&self.base_dir)))
+        Ok(Arc::new(trust.with_secrets(self.secrets.clone())))
     }
 
     /// The name under which the keyring lists the person who runs this command. `None` without `administrators`.
@@ -346,6 +352,26 @@ impl Context {
     pub(crate) fn warn(&mut self, problem: Problem) {
         self.findings.list.extend(self.document.findings_with(&[problem]).list);
     }
+}
+
+/// The stack in `files`, with everything that the blueprint adds to it or removes from it.
+pub(super) fn configured_stack(
+    files: &StackFiles,
+    blueprint: &Blueprint,
+    add_ons: &BTreeMap<String, AddOn>,
+) -> Result<Stack, Error> {
+    let stack = Stack::read(files).map(|stack| stack.without_disabled(&blueprint.stack));
+    let stack = stack.and_then(|stack| {
+        add_ons.iter().try_fold(stack, |stack, (name, add_on)| {
+            stack.with_add_on(name, &add_on.ports, &add_on.kernel_modules)
+        })
+    });
+    let stack = stack.map(|stack| stack.with_backup(blueprint.backup.clone()));
+    let stack = stack.map(|stack| stack.with_alerts(blueprint.alerts.clone()));
+    let stack = stack.map(|stack| stack.with_https(blueprint.https.clone()));
+    let stack = stack.and_then(|stack| stack.with_host_settings(blueprint));
+    let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
+    stack.with_class(ErrorClass::InvalidBlueprint)
 }
 
 /// Makes the paths of the images absolute. The files need not exist, because only `ensure` reads them.

@@ -93,12 +93,12 @@ pub(crate) fn read(path: &Path) -> Result<ValuesFile, String> {
 
 /// Replaces the ciphertexts in the release's values, and adds the objects of encrypted manifests. Returns the secrets.
 pub(crate) fn decrypt(release: &mut Release, chart: Option<&Chart>) -> Result<Vec<String>, Error> {
-    decrypt_with(Plaintexts::default(), release, chart)
+    decrypt_with(&mut Plaintexts::default(), release, chart)
 }
 
 /// Like [`decrypt`], but `plaintexts` may be [placeholders](Plaintexts::placeholders).
 pub(crate) fn decrypt_with(
-    mut plaintexts: Plaintexts,
+    plaintexts: &mut Plaintexts,
     release: &mut Release,
     chart: Option<&Chart>,
 ) -> Result<Vec<String>, Error> {
@@ -107,7 +107,7 @@ pub(crate) fn decrypt_with(
         plaintexts.decrypt(file, text, Mac::Verify).map_err(failed)?;
     }
     if let (ReleaseSource::Manifests(_), Some(chart)) = (&release.source, chart) {
-        release.values = manifests::decrypt(chart, &mut plaintexts).map_err(failed)?;
+        release.values = manifests::decrypt(chart, plaintexts).map_err(failed)?;
     }
 
     for (key, value) in &mut release.values {

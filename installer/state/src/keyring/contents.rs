@@ -7,6 +7,8 @@ use castrum_model::trust::{JoinToken, VerifyingKey, exposed_token};
 use castrum_pki::{Secret, Seeds};
 use serde::{Deserialize, Serialize};
 
+use super::inputs::InputsKey;
+
 /// All keys of the cluster and the enrollment records. Deliberately not `Debug`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -43,6 +45,8 @@ pub(super) struct Contents {
     /// The keys of the machines that have left the cluster, as in [`EnrolledKey::spki_sha256`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) revoked_keys: BTreeSet<Digest>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) inputs: Option<InputsKey>,
 }
 
 /// The stage of a key rotation, with the additional keys that the stage needs.

@@ -13,6 +13,7 @@ mod encryption_key;
 mod enrollment;
 mod error;
 mod file;
+mod inputs;
 mod personal_keys;
 mod rotation;
 mod rsa_key;
@@ -50,6 +51,7 @@ pub use certificate::NodeIdentity;
 pub use contents::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};
 pub use file::{KeyringFile, keyring_owner};
+pub use inputs::StoredInputs;
 pub use personal_keys::PersonalKeys;
 pub use rotation::{KeyInfo, KeyUse};
 pub use storage::{Storage, storage_of};
@@ -81,6 +83,7 @@ impl Keyring {
             rotations: 0,
             enrollments: BTreeMap::new(),
             revoked_keys: BTreeSet::new(),
+            inputs: None,
             cluster,
         })
     }

@@ -1,7 +1,6 @@
 //! Creates the secret files of a manifest's components, and encrypts them for the manifest's node.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -11,7 +10,7 @@ use castrum_model::names::Role;
 use castrum_model::secrets::{SECRETS_DIR, SEEDS_FILE, Sealed, SecretFiles, SecretType};
 use castrum_pki::x509::pem;
 use castrum_pki::{Authority, PkiError, Seed};
-use castrum_provider::SecretRef;
+use castrum_provider::{SecretReader, SecretRef};
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
 use hpke::kem::DhP256HkdfSha256;
@@ -30,8 +29,7 @@ type Files = BTreeMap<String, Zeroizing<String>>;
 /// Adds secret files to manifests. It derives each CA once, however many manifests use it.
 pub(super) struct Sealer<'a> {
     keyring: &'a Keyring,
-    /// The directory at which the relative paths of the user's secrets start.
-    base_dir: &'a Path,
+    secrets: &'a SecretReader,
     now: u64,
     rng: &'a dyn SecureRandom,
     authorities: BTreeMap<String, Authority>,
@@ -39,8 +37,13 @@ pub(super) struct Sealer<'a> {
 }
 
 impl<'a> Sealer<'a> {
-    pub(super) fn new(keyring: &'a Keyring, base_dir: &'a Path, now: u64, rng: &'a dyn SecureRandom) -> Self {
-        Self { keyring, base_dir, now, rng, authorities: BTreeMap::new(), trust_bundles: BTreeMap::new() }
+    pub(super) fn new(
+        keyring: &'a Keyring,
+        secrets: &'a SecretReader,
+        now: u64,
+        rng: &'a dyn SecureRandom,
+    ) -> Self {
+        Self { keyring, secrets, now, rng, authorities: BTreeMap::new(), trust_bundles: BTreeMap::new() }
     }
 
     /// Returns `manifest` with newly issued files in `sealed`, for each component that has `secrets`.
@@ -116,9 +119,8 @@ impl<'a> Sealer<'a> {
         for (name, provided) in &wanted.provided {
             let source = SecretRef::try_from(provided.reference.clone())
                 .map_err(|error| IssueError::ProvidedSecret(error.to_string()))?;
-            let secret = source
-                .resolve(self.base_dir)
-                .map_err(|failure| IssueError::ProvidedSecret(failure.message))?;
+            let secret =
+                self.secrets.read(&source).map_err(|failure| IssueError::ProvidedSecret(failure.message))?;
             add(format!("{name}.secret"), secret.expose().to_owned());
         }
 

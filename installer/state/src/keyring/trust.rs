@@ -14,6 +14,7 @@ use castrum_model::manifest::{Manifest, Peer, SignedManifest};
 use castrum_model::names::{ClusterId, Digest, NodeName, Role, Timestamp};
 use castrum_model::settings::Settings;
 use castrum_model::trust::{JoinRequest, JoinToken, signing_input};
+use castrum_provider::SecretReader;
 use castrum_provider::{Publication, UserData};
 use ring::rand::SystemRandom;
 use ring::signature::{ED25519, UnparsedPublicKey};
@@ -36,7 +37,7 @@ pub struct Trust {
     keys: RwLock<Arc<PublicKeys>>,
     tls: OnceLock<ClientTls>,
     authorized_keys: Vec<String>,
-    base_dir: std::path::PathBuf,
+    secrets: SecretReader,
 }
 
 impl Trust {
@@ -44,13 +45,20 @@ impl Trust {
     pub fn open(file: KeyringFile, authorized_keys: Vec<String>) -> Result<Self, KeyringError> {
         let keys = RwLock::new(Arc::new(file.open()?.keys()?));
         let rng = SystemRandom::new();
-        Ok(Self { file, rng, keys, tls: OnceLock::new(), authorized_keys, base_dir: ".".into() })
+        Ok(Self {
+            file,
+            rng,
+            keys,
+            tls: OnceLock::new(),
+            authorized_keys,
+            secrets: SecretReader::Local(".".into()),
+        })
     }
 
-    /// Sets the directory at which the relative paths of the user's secrets start.
+    /// Sets the source of the secrets that the blueprint gives to components.
     #[must_use]
-    pub fn with_base_dir(self, base_dir: &std::path::Path) -> Self {
-        Self { base_dir: base_dir.to_owned(), ..self }
+    pub fn with_secrets(self, secrets: SecretReader) -> Self {
+        Self { secrets, ..self }
     }
 
     /// Reads and decrypts the current keyring.
@@ -219,7 +227,7 @@ impl Trust {
     /// Adds the secret files of each manifest's components, encrypted for its node, and signs the manifest.
     pub fn sign(&self, publications: &[Publication]) -> Result<Vec<SignedManifest>, KeyringError> {
         let keyring = self.file.open()?;
-        let mut sealer = Sealer::new(&keyring, &self.base_dir, unix_seconds(), &self.rng);
+        let mut sealer = Sealer::new(&keyring, &self.secrets, unix_seconds(), &self.rng);
         let sign = |publication: &Publication| {
             let manifest = sealer.seal(&publication.manifest)?;
             let text = serde_json::to_string(&manifest).unwrap_or_default();

@@ -34,11 +34,12 @@ impl CommandLock {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let holder = read_holder(&path).map_or_else(
+                let other = read_holder(&path);
+                let holder = other.as_ref().map_or_else(
                     || "unknown process".to_owned(),
                     |other| format!("`castrum {}`, process {}, run {}", other.verb, other.pid, other.run),
                 );
-                return Err(ProjectError::Locked { holder });
+                return Err(ProjectError::Locked { holder, verb: other.map(|other| other.verb) });
             }
             Err(TryLockError::Error(source)) => return Err(write(source)),
         }

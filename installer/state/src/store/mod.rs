@@ -8,6 +8,7 @@ mod blueprint_file;
 mod bucket;
 mod credentials;
 mod file_lock;
+mod inputs_file;
 mod journal;
 mod keyring_pin;
 mod lease;
@@ -63,7 +64,11 @@ pub enum ProjectError {
         declared: ClusterName,
     },
     #[error("another command is changing this cluster: {holder}")]
-    Locked { holder: String },
+    Locked {
+        holder: String,
+        /// The holder's subcommand, if it is known.
+        verb: Option<String>,
+    },
     #[error("failed to generate random bytes")]
     Random,
     #[error(transparent)]
@@ -117,13 +122,28 @@ pub struct Project {
     remote: Option<Arc<RemoteState>>,
     /// The cluster name in the blueprint, once that is parsed.
     name: Option<ClusterName>,
+    /// Whether the versions in the lock file are read and written.
+    uses_lock_file: bool,
 }
 
 impl Project {
     /// Creates the project for a blueprint file. All other files are in the blueprint's directory.
     pub fn for_blueprint(blueprint: &Path) -> Self {
         let dir = atomic::directory_of(blueprint).to_owned();
-        Self { blueprint: blueprint.to_owned(), dir, writing: Mutex::new(()), remote: None, name: None }
+        Self {
+            blueprint: blueprint.to_owned(),
+            dir,
+            writing: Mutex::new(()),
+            remote: None,
+            name: None,
+            uses_lock_file: true,
+        }
+    }
+
+    /// Takes the versions from the state, as they were last applied, and never writes the lock file.
+    #[must_use]
+    pub fn as_applied(self) -> Self {
+        Self { uses_lock_file: false, ..self }
     }
 
     /// Binds the project to the cluster `name`: reading the lock file of another cluster is an error from now on. The local

@@ -56,6 +56,10 @@ impl Project {
 
     /// Writes the lock file if it has changed, and leaves the state alone.
     pub fn write_lock_file(&self, pins: &Pins) -> Result<(), ProjectError> {
+        if !self.uses_lock_file {
+            return Ok(());
+        }
+
         let path = self.lock_path();
         let current = read_if_present(&path)?;
         let text = lock_file::to_text(pins, current.as_deref().and_then(lock_file::keyring_key));
@@ -125,6 +129,10 @@ impl Project {
 
     /// The content of the lock file; `None` if there is no such file.
     pub fn locked_pins(&self) -> Result<Option<Pins>, ProjectError> {
+        if !self.uses_lock_file {
+            return Ok(None);
+        }
+
         let path = self.lock_path();
         let Some(text) = read_if_present(&path)? else { return Ok(None) };
         let pins = lock_file::from_text(&text)

@@ -4,6 +4,7 @@
 //! lease.json           the holder, and the digests of the current state file and keyring
 //! state/DIGEST         every state file that was ever uploaded
 //! keyring/DIGEST       the encrypted keyring
+//! inputs/DIGEST        the encrypted inputs of the last `apply`
 //! journal/TOKEN-RUN/   the events of a run, in chunks
 //! backups/             a backup store, which needs no lease
 //! probe                used to test conditional writes
@@ -230,15 +231,7 @@ impl RemoteState {
         requests: &mpsc::Sender<RenewerRequest>,
     ) -> Result<(), StateError> {
         let name = file.object(digest);
-        let write = || self.backend.write(&name, bytes.clone(), WriteCondition::Absent);
-        // Retrying is safe while the lease is held.
-        let may_retry =
-            |error: &BackendError| matches!(error, BackendError::Unreachable { .. }) && lease_guard.is_held();
-        match write.retry(std::iter::repeat(RETRY_DELAY)).when(may_retry).await {
-            // An existing object has the same digest, and thus the same bytes.
-            Ok(_) | Err(BackendError::Conflict { .. }) => {}
-            Err(error) => return Err(error.into()),
-        }
+        self.create(&name, bytes.clone(), lease_guard).await?;
         lock(&self.cache).insert(name, bytes);
 
         let (answer, answered) = oneshot::channel();
@@ -257,6 +250,40 @@ impl RemoteState {
         }
         lock(&self.cache).insert(name, stored.bytes.clone());
         Ok(Some(stored.bytes))
+    }
+
+    pub(super) fn read_object(&self, name: &str) -> Result<Option<Vec<u8>>, StateError> {
+        Ok(self.block(self.backend.read(name))?.map(|stored| stored.bytes.into()))
+    }
+
+    /// Creates an object that is named after its content. Requires the lease.
+    pub(super) fn create_object(&self, name: &str, bytes: &[u8]) -> Result<(), StateError> {
+        self.require_lease()?;
+        let lease_guard = self.lease_guard().ok_or_else(|| StateError::NoLease { backend: self.name() })?;
+        self.block(self.create(name, Bytes::copy_from_slice(bytes), &lease_guard))
+    }
+
+    /// Deletes the objects in `directory`, except `kept`. Requires the lease.
+    pub(super) fn remove_objects(&self, directory: &str, kept: Option<&str>) -> Result<(), StateError> {
+        for name in self.block(self.backend.list(directory))? {
+            if kept != Some(&name) {
+                self.require_lease()?;
+                self.block(self.backend.remove(&name))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn create(&self, name: &str, bytes: Bytes, lease_guard: &LeaseGuard) -> Result<(), StateError> {
+        let write = || self.backend.write(name, bytes.clone(), WriteCondition::Absent);
+        // Retrying is safe while the lease is held.
+        let may_retry =
+            |error: &BackendError| matches!(error, BackendError::Unreachable { .. }) && lease_guard.is_held();
+        match write.retry(std::iter::repeat(RETRY_DELAY)).when(may_retry).await {
+            // An existing object has the same digest, and thus the same bytes.
+            Ok(_) | Err(BackendError::Conflict { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn corrupt_error(&self, name: String, cause: &str) -> StateError {

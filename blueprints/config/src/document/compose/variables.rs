@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::diagnostic::{did_you_mean, quote};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_saphyr::granit_parser::ScalarStyle;
 
@@ -30,7 +31,7 @@ pub struct VariableInputs {
 }
 
 /// The values of a declared variable.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Variable {
     pub default: Option<Value>,
     /// The value from [`VariableInputs`], which overrides the default.

@@ -32,6 +32,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         is_refused: false,
         infrastructure: &[],
         changes_administrators: false,
+        changes_watch_policy: false,
         billed: &[],
         notes: &[],
         disruption: Box::leak(Box::default()),

@@ -52,7 +52,7 @@ fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
     }
 
     let mut pins = record.pins.clone();
-    pin_secrets(context.platform(), &context.project, &context.base_dir, &mut pins)?;
+    pin_secrets(context, &mut pins)?;
     let is_same_credential =
         pins.secrets.get(&settings.credentials) == record.pins.secrets.get(&settings.credentials);
     Ok(!is_same_credential || !is_applied(&context.blueprint, &record.state))

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::access::preview::preview;
 use crate::access::site_preflight::{is_cloud, refuse_inaccessible_clouds};
+use crate::change::applied::update_last_apply;
 use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
@@ -77,6 +78,8 @@ pub async fn destroy(
         Box::pin(final_backup::take(context, frontend)).await?;
     }
 
+    // `watch` must not rebuild a cluster whose deletion was interrupted.
+    update_last_apply(&context.project, |last| last.is_platform_unfinished = true)?;
     let events = operation.start_run(&record.pins.cluster_id, &sites.clock())?;
     let engine = operation.engine(&approval, sites, Arc::new(Noop), None, events);
     if let Some(workloads) = workloads {

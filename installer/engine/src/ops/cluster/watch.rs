@@ -1,75 +1,41 @@
-//! The passes of `watch`. Each pass repairs drift, replaces at most one dead agent, and checks the masters'
-//! backups. A pass that finds nothing to do starts no run, so it adds nothing to the journal.
+//! The passes of `watch`. Each pass compares the cluster with the inputs of the last `apply`, and makes at most one repair.
+//! A pass that finds nothing to do starts no run, so it adds nothing to the journal.
 
+mod alerts;
 mod policy;
+mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
-use castrum_kube_api::backups::{BackupProblem, ProblemKind};
-use castrum_model::names::{ComponentName, NodeName};
+use castrum_config::blueprint::WatchPolicy;
+use castrum_kube_api::backups::BackupProblem;
 use castrum_planner::data_loss::{ObservedVolume, lost_with_resources};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
+use castrum_planner::lock::{ClusterRecord, DownNode, NodeLifecycle, RepairStep};
 use castrum_planner::plan::Action;
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 use itertools::Itertools;
 
+use crate::access::environment::record_with_local_programs;
 use crate::access::health::observe_api;
 use crate::access::preview::{Preview, preview};
-use crate::change::applied::unapplied_input;
 use crate::change::backups::health::BackupHealth;
-use crate::change::checked_plan;
 use crate::change::data_loss::observe_volumes;
-use crate::change::frontend::{Confirmation, Frontend};
-use crate::change::intent::{Goal, Intent};
-use crate::change::operation::Operation;
+use crate::change::frontend::Frontend;
+use crate::change::operation::{Operation, WATCH};
 use crate::change::out_of_service::taint_stopped_nodes;
-use crate::change::prepare::Plan;
 use crate::change::report::PlanReport;
 use crate::error::{Error, ErrorClass};
+use crate::project::applied_inputs::other_version;
 use crate::project::context::Context;
-use crate::project::variables::refuse_omitted_variables;
 use crate::software::Software;
 use policy::WatchedNode;
+use repair::{Repair, reboot, save_log};
 
-pub use policy::MaxUnhealthy;
+pub use alerts::{WatchAlert, send_alerts};
 
 /// After repeated failures, a repair is retried every 2 to the power of this many passes.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
-
-#[derive(Debug, Clone, Copy)]
-pub struct WatchOptions {
-    /// How long an agent must be down before its machine is replaced. `None` replaces none.
-    pub replace_after: Option<Duration>,
-    /// Also replace agents whose machines may hold workload data, and restore lost volumes from their backups.
-    pub allow_data_loss: bool,
-    pub max_unhealthy: MaxUnhealthy,
-}
-
-/// A condition that may need a person.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
-pub enum WatchAlert {
-    Paused,
-    Waiting,
-    NodeDown(NodeName),
-    NodeUnhealthy(NodeName),
-    ComponentUnhealthy(NodeName, ComponentName),
-    ApiUnavailable,
-    ReleaseUnhealthy(String),
-    RepairFailed,
-    /// A problem with the backups of the named subject.
-    Backup(ProblemKind, String),
-    CheckFailed,
-}
-
-impl WatchAlert {
-    /// The stable name for scripts.
-    pub fn name(&self) -> &'static str {
-        if let Self::Backup(kind, _) = self { kind.into() } else { self.into() }
-    }
-}
 
 /// The result of one pass.
 #[derive(Debug, Default)]
@@ -88,25 +54,25 @@ pub struct WatchPass {
     pub problems: BTreeSet<WatchAlert>,
 }
 
-/// The state that `watch` keeps between passes.
+/// The memory of one process between its passes. The timers and the budget are in the cluster's state.
+#[derive(Default)]
 pub struct Watch {
-    options: WatchOptions,
-    /// The incarnation of each unreachable machine, and when a pass first found it unreachable.
-    down_since: BTreeMap<NodeName, (String, Instant)>,
     /// The health problems in the last pass that checked the nodes.
     unhealthy: BTreeSet<WatchAlert>,
-    repairs: Backoff,
+    /// The repairs that are still needed although they have failed.
+    failures: BTreeMap<Repair, Backoff>,
+    /// The number of the inputs that the last pass found to be older than the state.
+    outdated_inputs: Option<u64>,
     /// Whether the last pass completed a repair.
     has_repaired: bool,
     /// The problems that the masters last reported. They keep firing while the report cannot be read.
     backup_problems: Vec<BackupProblem>,
 }
 
-/// Consecutive failures. Retries back off, because each one holds the lock and adds a run.
+/// The consecutive failures of one repair. Retries back off, because each one holds the lock and adds a run.
 #[derive(Default)]
 struct Backoff {
-    /// The last error, until an attempt succeeds.
-    failure: Option<String>,
+    last_error: String,
     count: u32,
     passes_to_skip: u32,
 }
@@ -120,40 +86,18 @@ impl Backoff {
     }
 
     fn record_failure(&mut self, error: &Error) {
-        self.failure = Some(error.summary());
+        self.last_error = error.summary();
         self.passes_to_skip = (1 << self.count.min(MAX_BACKOFF_EXPONENT)) - 1;
         self.count += 1;
     }
 }
 
-/// The work for one run.
-enum Repair {
-    Platform,
-    Software,
-    Replace(NodeName),
-}
-
 impl Watch {
-    /// Fails if the cluster does not exist, or if an applied variable is not set.
-    pub fn new(context: &Context, options: WatchOptions) -> Result<Self, Error> {
-        let record = context.existing_record()?;
-        refuse_omitted_variables(&context.document, &record.pins)?;
-        Ok(Self {
-            options,
-            down_since: BTreeMap::new(),
-            unhealthy: BTreeSet::new(),
-            repairs: Backoff::default(),
-            has_repaired: false,
-            backup_problems: Vec::new(),
-        })
-    }
-
-    /// Runs one pass, or does nothing if another command holds the cluster's lock. Errors become alerts.
+    /// Runs one pass, or does nothing if another command holds the cluster's lock. Errors become alerts. `context` must be from
+    /// [`crate::ops::StateLocation::load`].
     pub async fn pass(&mut self, context: &Context, frontend: &dyn Frontend) -> WatchPass {
         let mut pass = WatchPass::default();
-        // The timers survive only a pass that sees the nodes down again.
-        let down_since = std::mem::take(&mut self.down_since);
-        match Box::pin(self.check_and_repair(context, frontend, &down_since, &mut pass)).await {
+        match Box::pin(self.check_and_repair(context, frontend, &mut pass)).await {
             Ok(()) => pass.is_complete = true,
             Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
             Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
@@ -175,7 +119,10 @@ impl Watch {
     /// Reports a failed repair until a pass succeeds or finds nothing to repair. After a successful one, unready
     /// releases get another pass to recover, but not twice in a row, or constant repairs would silence their alerts.
     fn account_for_repairs(&mut self, pass: &mut WatchPass) {
-        pass.alerts.extend(self.repairs.failure.clone().map(|message| (WatchAlert::RepairFailed, message)));
+        if !self.failures.is_empty() {
+            let errors = self.failures.values().map(|backoff| &backoff.last_error).join("; ");
+            pass.alerts.insert(WatchAlert::RepairFailed, errors);
+        }
 
         let has_repaired = !pass.actions.is_empty();
         if has_repaired && !self.has_repaired {
@@ -189,36 +136,131 @@ impl Watch {
         &mut self,
         context: &Context,
         frontend: &dyn Frontend,
-        down_since: &BTreeMap<NodeName, (String, Instant)>,
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
-        let operation = Operation::begin(context, frontend, "watch")?;
+        let operation = Operation::begin(context, frontend, WATCH)?;
         let record = context.existing_record()?;
-        if let Some(input) = unapplied_input(context, &record)? {
-            pass.alerts.extend([waiting(input)]);
-            return Ok(());
+        let number = context.applied.as_ref().map(|applied| applied.number);
+        if record.state.last_apply().map(|last| last.inputs) > number
+            && std::mem::replace(&mut self.outdated_inputs, number) != number
+        {
+            return Err(Error::new(
+                ErrorClass::Locked,
+                "an `apply` has ended since this pass read its inputs",
+            ));
         }
+
+        let policy = &context.blueprint.watch;
         let preview = preview(context, frontend, Some(record.clone())).await?;
+        preview.refuse_outdated_state(&context.project)?;
         let mut nodes = watched_nodes(&preview);
         let plan = preview.plan(context.platform(), &context.document, Some(&record))?;
-        pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
-        let root_causes =
-            |health: &ClusterHealth| health.root_causes(&preview.desired, &preview.observed, &[], plan.now);
+        let obstacle = apply_obstacle(context, &record, number)?;
+        let may_write = obstacle.is_none();
+        pass.alerts.extend(hold(&preview, &plan, &nodes, policy).into_iter().chain(obstacle));
+
         if let Some(message) = pass.alerts.get_mut(&WatchAlert::Paused) {
             let health =
                 ClusterHealth::new(&preview.desired, &preview.observed, &ObservedApi::Skipped, plan.now);
-            if let Some(cause) = root_causes(&health).first() {
+            if let Some(cause) =
+                health.root_causes(&preview.desired, &preview.observed, &[], plan.now).first()
+            {
                 *message = format!("{message}; {}", policy::cause_message(cause));
             }
+
+            // The nodes get their full time to return once the common cause has ended.
+            let mut log = record.state.repairs().clone();
+            log.observe([], plan.now);
+            return if may_write { save_log(context, log) } else { Ok(()) };
+        }
+
+        let mut log = record.state.repairs().clone();
+        log.observe(down_nodes(&preview, &nodes), plan.now);
+        if may_write {
+            save_log(context, log.clone())?;
+            Box::pin(taint_stopped_nodes(&operation, &preview.sites, &preview.desired, &preview.observed))
+                .await;
+        }
+        self.check_health(context, &preview, &plan, pass).await;
+        if nodes.iter().any(|node| node.is_down)
+            && let Some(volumes) = observe_volumes(context, &preview.desired).await
+        {
+            name_lost_data(&volumes, &preview, &mut nodes);
+        }
+
+        let is_waiting = pass.alerts.contains_key(&WatchAlert::Waiting);
+        let mut reboots = Vec::new();
+        let mut repairs = Vec::new();
+        for node in nodes.iter().filter(|node| node.is_down) {
+            let (step, message) = policy::next_step(node, &nodes, &log, policy, plan.now);
+            match step {
+                Some(RepairStep::Reboot) => reboots.push(&node.name),
+                Some(RepairStep::Replace) => repairs.push(Repair::Replace(node.name.clone())),
+                None => {}
+            }
+            pass.alerts.insert(WatchAlert::NodeDown(node.name.clone()), message);
+        }
+        pass.has_checked_nodes = true;
+        if is_waiting {
             return Ok(());
         }
 
-        Box::pin(taint_stopped_nodes(&operation, &preview.sites, &preview.desired, &preview.observed)).await;
+        for node in reboots {
+            match reboot(&operation, &preview, node).await {
+                Ok(false) => {}
+                Ok(true) => {
+                    pass.actions.push(format!("rebooted {node}"));
+                    return Ok(());
+                }
+                Err(error) => drop(pass.alerts.insert(WatchAlert::RepairFailed, error.summary())),
+            }
+        }
 
-        let api = observe_api(context, &preview.desired, &preview.observed, plan.now).await;
-        let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, plan.now);
+        if has_possible_steps(&preview, &plan, &nodes) {
+            repairs.push(Repair::Platform);
+        } else {
+            repairs.extend(log.may_have_lost_claims.then_some(Repair::Restore));
+            repairs.extend(
+                needs_software_repair(context, &preview, &record, pass).await?.then_some(Repair::Software),
+            );
+        }
+
+        // A simulated site saves its state when it is dropped, which after the run would undo the repair.
+        drop(preview);
+        let Some(repair) = self.next_repair(repairs) else { return Ok(()) };
+        match Box::pin(repair.run(&operation)).await {
+            Ok(action) => {
+                self.failures.remove(&repair);
+                pass.actions.extend(action);
+            }
+            Err(error) if error.class == ErrorClass::Interrupted => return Err(error),
+            Err(error) => self.failures.entry(repair).or_default().record_failure(&error),
+        }
+        Ok(())
+    }
+
+    /// The first of the `needed` repairs that is not backing off, so that one which keeps failing blocks no other.
+    fn next_repair(&mut self, needed: Vec<Repair>) -> Option<Repair> {
+        self.failures.retain(|repair, _| needed.contains(repair));
+        needed.into_iter().find(|repair| self.failures.get_mut(repair).is_none_or(Backoff::take_turn))
+    }
+
+    async fn check_health(
+        &mut self,
+        context: &Context,
+        preview: &Preview,
+        plan: &PlanReport,
+        pass: &mut WatchPass,
+    ) {
+        let Preview { desired, observed, .. } = preview;
+        let api = observe_api(context, desired, observed, plan.now).await;
+        let health = ClusterHealth::new(desired, observed, &api, plan.now);
         pass.alerts.extend(policy::health_alerts(&health, &mut self.unhealthy));
-        policy::merge_component_alerts(&mut pass.alerts, &root_causes(&health));
+        policy::merge_component_alerts(
+            &mut pass.alerts,
+            &health.root_causes(desired, observed, &[], plan.now),
+        );
+
         for (name, release) in &context.blueprint.software {
             if let Some(message) = pass.alerts.get_mut(&WatchAlert::ReleaseUnhealthy(name.to_string())) {
                 *message = format!("{message} (in the namespace `{}`)", release.namespace);
@@ -226,127 +268,64 @@ impl Watch {
         }
         pass.has_checked_api = health.api_error.is_none();
         pass.problems.clone_from(&self.unhealthy);
+    }
+}
 
-        if self.options.replace_after.is_some()
-            && nodes.iter().any(|node| node.is_down)
-            && let Some(volumes) = observe_volumes(context, &preview.desired).await
-        {
-            name_lost_data(&volumes, &preview, &mut nodes);
-        }
-        let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
-        pass.has_checked_nodes = true;
-        if pass.alerts.contains_key(&WatchAlert::Waiting) {
-            return Ok(());
-        }
-        let repair = if let Some(node) = dead_agent {
-            Repair::Replace(node)
-        } else if has_possible_steps(&preview, &plan, &nodes) {
-            Repair::Platform
-        } else {
-            let software = Software::load(context, record.pins.software.clone()).await?;
-            let mut software = software.plan(context, &preview, false).await?;
-            software.postpone_changes_that_need_approval();
-            pass.alerts.extend(waiting_releases(&software));
-            if let Some(alert) = software_hold(&software) {
-                pass.alerts.extend([alert]);
-                return Ok(());
-            }
-            if software.changes.is_empty() {
-                self.repairs = Backoff::default();
-                return Ok(());
-            }
-            Repair::Software
-        };
-        // A simulated site saves its state when it is dropped, which after the run would undo the repair.
-        drop(preview);
-        if self.repairs.take_turn() {
-            match self.run(&operation, record, &repair).await {
-                Ok(action) => {
-                    self.repairs = Backoff::default();
-                    pass.actions.push(action);
-                }
-                Err(error) if error.class == ErrorClass::Interrupted => return Err(error),
-                Err(error) => self.repairs.record_failure(&error),
-            }
-        }
-        Ok(())
+/// The alert that explains why nothing may change after the last `apply`. `number` is that of the inputs in use.
+fn apply_obstacle(
+    context: &Context,
+    record: &ClusterRecord,
+    number: Option<u64>,
+) -> Result<Option<(WatchAlert, String)>, Error> {
+    if let Some(error) = other_version(record) {
+        return Ok(Some((WatchAlert::Waiting, error.summary())));
+    }
+    if record.state.last_apply().is_none_or(|last| last.is_platform_unfinished || Some(last.inputs) != number)
+    {
+        return Ok(Some(waiting("the last change has failed or was interrupted")));
     }
 
-    /// Raises an alert for each node that is down, and returns the first one that is due for replacement.
-    fn dead_agent(
-        &mut self,
-        preview: &Preview,
-        nodes: &[WatchedNode],
-        down_since: &BTreeMap<NodeName, (String, Instant)>,
-        pass: &mut WatchPass,
-    ) -> Option<NodeName> {
-        let mut due = None;
-        for node in nodes.iter().filter(|node| node.is_down) {
-            let mut message = format!("{} is down", node.name);
-            let machine = preview.observed.machine(&preview.desired.nodes[&node.name].machine);
-            if let Some((machine, limit)) = machine.zip(self.options.replace_after) {
-                let earlier = down_since.get(&node.name).filter(|(seen, _)| *seen == machine.incarnation);
-                let since = earlier.map_or_else(Instant::now, |(_, since)| *since);
-                self.down_since.insert(node.name.clone(), (machine.incarnation.clone(), since));
+    let local = record_with_local_programs(context.platform(), Some(record.clone()))?;
+    let message = "the last `apply` installed other builds of the nodes' programs than this machine has, so nothing is changed";
+    Ok(local
+        .is_some_and(|local| local.pins != record.pins)
+        .then(|| (WatchAlert::Waiting, message.to_owned())))
+}
 
-                let is_waiting = pass.alerts.contains_key(&WatchAlert::Waiting);
-                let obstacle = policy::replacement_obstacle(node, nodes, self.options.allow_data_loss)
-                    .or_else(|| is_waiting.then(|| "repairs wait for `castrum apply`".to_owned()));
-                match obstacle {
-                    Some(obstacle) => message = format!("{message} and is not replaced: {obstacle}"),
-                    None if since.elapsed() >= limit => due = due.or_else(|| Some(node.name.clone())),
-                    None => {}
-                }
-            }
-
-            pass.alerts.insert(WatchAlert::NodeDown(node.name.clone()), message);
-        }
-        due
+/// Raises the alerts for the releases that need a person.
+async fn needs_software_repair(
+    context: &Context,
+    preview: &Preview,
+    record: &ClusterRecord,
+    pass: &mut WatchPass,
+) -> Result<bool, Error> {
+    if context.blueprint.software.keys().any(|name| !context.charts.contains_key(name)) {
+        pass.alerts.extend([waiting("the charts of the releases are not stored yet")]);
+        return Ok(false);
     }
 
-    /// Runs a repair, and returns a sentence that describes it.
-    async fn run(
-        &self,
-        operation: &Operation<'_>,
-        mut record: ClusterRecord,
-        repair: &Repair,
-    ) -> Result<String, Error> {
-        let (replaced, action) = match repair {
-            Repair::Platform => (None, "repaired the cluster".to_owned()),
-            Repair::Software => (None, "repaired the software".to_owned()),
-            Repair::Replace(node) => {
-                record.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
-                (Some(node), format!("replaced {node}"))
-            }
-        };
-        let goal =
-            if matches!(repair, Repair::Software) { Goal::RepairSoftware } else { Goal::RepairPlatform };
-        let allows_restores = self.options.allow_data_loss;
-        let intent = Intent { goal, allows_restores, next: Some(record), ..Intent::default() };
-        let checked = checked_plan(operation, intent).await?;
+    let software = Software::load(context, record.pins.software.clone()).await?;
+    let mut plan = software.plan(context, preview, false).await?;
+    plan.postpone_changes_that_need_approval(&record.state);
+    pass.alerts.extend(waiting_releases(&plan));
 
-        // This plan is from a new observation, so the policy must hold for it too.
-        let Plan { preview, report, .. } = checked.plan();
-        let nodes = watched_nodes(preview);
-        if let Some(node) = nodes.iter().find(|node| Some(&node.name) == replaced && !node.is_down) {
-            return Err(Error::refused(format!("{} is reachable again and was not replaced", node.name)));
-        }
-        let alert = hold(preview, report, &nodes, self.options.max_unhealthy)
-            .or_else(|| software_hold(&report.software));
-        if let Some((_, message)) = alert {
-            return Err(Error::refused(message));
-        }
+    let hold = software_hold(&plan);
+    let is_needed = hold.is_none() && !plan.changes.is_empty();
+    pass.alerts.extend(hold);
+    Ok(is_needed)
+}
 
-        let approved =
-            checked.approve(operation.frontend, Confirmation::Implied("This repairs the cluster."))?;
-        let result = Box::pin(approved.execute(operation)).await?;
-        let Some(class) = result.run.failure else { return Ok(action) };
-        let platform = result.run.outcome.plan.failures.iter();
-        let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
-        let software = result.errors.iter().map(Error::summary);
-        let causes = platform.chain(software).take(1).collect();
-        Err(Error { causes, ..Error::new(class, "the repair did not complete") })
-    }
+/// The nodes whose timers run. A person may have stopped a cordoned one.
+fn down_nodes(preview: &Preview, nodes: &[WatchedNode]) -> Vec<DownNode> {
+    let Preview { desired, observed, .. } = preview;
+    let down = nodes.iter().filter(|node| node.is_down && !node.is_cordoned).map(|node| DownNode {
+        name: node.name.clone(),
+        incarnation: observed
+            .machine(&desired.nodes[&node.name].machine)
+            .map(|machine| machine.incarnation.clone()),
+        last_heartbeat: observed.heartbeat(&node.name).map(|heartbeat| heartbeat.at),
+    });
+    down.collect()
 }
 
 fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
@@ -356,6 +335,7 @@ fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
         name: name.clone(),
         role: node.role,
         is_down: health.nodes[name].is_down(),
+        has_machine: observed.resources.contains_key(&node.machine),
         is_cordoned: desired.state.cordons().contains_key(name),
         is_being_replaced: desired.state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested),
         is_replaceable: !desired.is_existing_host(node) && !desired.warnings.contains_key(&node.machine),
@@ -403,14 +383,14 @@ fn hold(
     preview: &Preview,
     plan: &PlanReport,
     nodes: &[WatchedNode],
-    limit: MaxUnhealthy,
+    policy: &WatchPolicy,
 ) -> Option<(WatchAlert, String)> {
     let site = preview.observed.unobserved.first();
     let site = site.map(|site| format!("site `{}` cannot be observed: {}", site.site, site.reason));
-    if let Some(reason) = site.or_else(|| policy::pause_reason(nodes, limit)) {
+    if let Some(reason) = site.or_else(|| policy::pause_reason(nodes, policy.max_unhealthy_percent)) {
         return Some((WatchAlert::Paused, format!("repairs are paused: {reason}")));
     }
-    if !preview.desired.state.restores().is_empty() {
+    if !preview.desired.state.restores().is_empty() || preview.desired.state.rebuild().is_some() {
         return Some(waiting("a restore is not finished"));
     }
     if let Some(path) = plan.blocked_removals.iter().find(|path| !policy::may_delete(path.node(), nodes)) {
@@ -446,18 +426,7 @@ mod tests {
 
     #[test]
     fn repair_gives_an_unready_release_more_time_only_once() {
-        let mut watch = Watch {
-            options: WatchOptions {
-                replace_after: None,
-                allow_data_loss: false,
-                max_unhealthy: MaxUnhealthy::Nodes(1),
-            },
-            down_since: BTreeMap::new(),
-            unhealthy: BTreeSet::new(),
-            repairs: Backoff::default(),
-            has_repaired: false,
-            backup_problems: Vec::new(),
-        };
+        let mut watch = Watch::default();
 
         for is_forgotten in [true, false] {
             watch.unhealthy.insert(WatchAlert::ReleaseUnhealthy("shop".to_owned()));
@@ -470,16 +439,24 @@ mod tests {
     }
 
     #[test]
-    fn failure_stays_reported_while_its_retries_back_off() {
-        let mut backoff = Backoff::default();
+    fn failing_repair_backs_off_and_lets_another_one_run() {
+        let failing = Repair::Replace("agents-1".parse().unwrap());
+        let mut watch = Watch::default();
         let mut attempts = Vec::new();
         for pass in 0..200 {
-            if backoff.take_turn() {
+            let next = watch.next_repair(vec![failing.clone(), Repair::Platform]).expect("a repair");
+            if next == failing {
                 attempts.push(pass);
-                backoff.record_failure(&Error::other("the disk is full"));
+                watch
+                    .failures
+                    .entry(next)
+                    .or_default()
+                    .record_failure(&Error::other("the backup is too old"));
             }
-            assert!(backoff.failure.is_some());
         }
         assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 127, 191]);
+
+        assert_eq!(watch.next_repair(Vec::new()), None);
+        assert!(watch.failures.is_empty());
     }
 }

@@ -1,35 +1,19 @@
 //! Reads resource usage from the stack's Prometheus, and alerts from its Alertmanager, through the admin router.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
-use castrum_model::trust::node_dns;
 use castrum_planner::health::ObservedApi;
 use castrum_state::keyring::trust::unix_seconds;
-use futures_util::future::{select_ok, try_join3};
-use reqwest::{Certificate, Client, Identity, Url};
-use ring::rand::SystemRandom;
-use serde::de::DeserializeOwned;
+use futures_util::future::try_join3;
 use serde::{Deserialize, Serialize};
-use tokio::net::TcpStream;
-use tokio::time::timeout;
-use zeroize::Zeroizing;
 
-use crate::access::admin_cert::{issuing_keyring, router_endpoints};
-use crate::access::node::NodeAccess;
-use crate::access::tunnel::LocalForward;
+use crate::access::admin_router::AdminRouter;
 use crate::access::within;
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::Error;
 use crate::project::context::Context;
-use crate::project::stack_features::require_component;
 
-/// The name and the lifetime in seconds of the client certificate, which exists only in memory.
-const CERTIFICATE_USER: &str = "castrum-monitoring";
-const CERTIFICATE_TTL: u32 = 600;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The alerts that `status` repeats, because no health check shows their cause.
 const STATUS_ALERTS: [(&str, &str); 2] = [
@@ -155,92 +139,7 @@ struct Series {
     values: Vec<(f64, String)>,
 }
 
-/// A client of the admin routers of all masters.
-struct AdminRouter {
-    client: Client,
-    urls: Vec<String>,
-    _tunnel: Option<LocalForward>,
-}
-
 impl AdminRouter {
-    /// Fails if the cluster does not run all of `components`.
-    async fn connect(context: &Context, components: &[KubernetesComponent]) -> Result<Self, Error> {
-        context.require_machines("have no metrics and no alerts")?;
-        for component in components {
-            require_component(&context.stack, *component)?;
-        }
-
-        let record = context.existing_record()?;
-        let endpoints = router_endpoints(context, &record).await?;
-        if endpoints.is_empty() {
-            return Err(Error::new(ErrorClass::Platform, "no master runs the admin router")
-                .hint("enable it in `stack.settings` if it is disabled, and run `castrum apply`"));
-        }
-
-        let keyring = issuing_keyring(&context.project, &record)?;
-        let authorities = keyring.keys().with_class(ErrorClass::Other)?.authorities.concat();
-        let issued =
-            keyring.issue_admin(CERTIFICATE_USER, CERTIFICATE_TTL, unix_seconds(), &SystemRandom::new());
-        let issued = issued.with_class(ErrorClass::Other)?;
-        let identity =
-            Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
-
-        let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut builder = Client::builder()
-            .no_proxy()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT)
-            .tls_certs_only(
-                Certificate::from_pem_bundle(authorities.as_bytes()).with_class(ErrorClass::Other)?,
-            )
-            .identity(Identity::from_pem(identity.as_bytes()).with_class(ErrorClass::Other)?);
-
-        let mut routers = Vec::new();
-        let mut probes = Vec::new();
-        for (master, port) in endpoints {
-            let address = SocketAddr::new(master.address, port);
-            routers.push((node_dns(&master.peer.name), address));
-            probes.push(Box::pin(TcpStream::connect(address)));
-        }
-
-        let mut tunnel = None;
-        if !matches!(timeout(CONNECT_TIMEOUT, select_ok(probes)).await, Ok(Ok(_))) {
-            let port = routers[0].1.port();
-            let access = Box::pin(NodeAccess::observe(context)).await?;
-            let (name, session) = access.master_serving(port).await?;
-            let forward = LocalForward::open(session, port).await?;
-            routers = vec![(node_dns(name), forward.address)];
-            tunnel = Some(forward);
-        }
-
-        let mut urls = Vec::new();
-        for (host, address) in routers {
-            builder = builder.resolve(&host, address);
-            urls.push(format!("https://{host}:{}", address.port()));
-        }
-        Ok(Self { client: builder.build().with_class(ErrorClass::Other)?, urls, _tunnel: tunnel })
-    }
-
-    /// Asks all masters, and returns the first successful response.
-    async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, Error> {
-        let unanswered = |error: reqwest::Error| {
-            let causes = Error::from_error(ErrorClass::Platform, &error.without_url()).lines().join(": ");
-            let error = Error::new(ErrorClass::Platform, "no master answered through its admin router");
-            Error { causes: vec![causes], ..error }.hint("check the masters with `castrum status`")
-        };
-        let requests = self.urls.iter().map(|base| {
-            Box::pin(async move {
-                let url =
-                    Url::parse_with_params(&format!("{base}{path}"), query).with_class(ErrorClass::Other)?;
-                let response =
-                    self.client.get(url).send().await.and_then(reqwest::Response::error_for_status);
-                let body = response.map_err(unanswered)?.bytes().await.map_err(unanswered)?;
-                serde_json::from_slice::<T>(&body).with_class(ErrorClass::Platform)
-            })
-        });
-        Ok(select_ok(requests).await?.0)
-    }
-
     async fn usage(&self, used: &str, total: &str) -> Result<Usage, Error> {
         let history = self.history(format!("sum({used}) / sum({total})"));
         let (used, total, history) = try_join3(self.by_node(used), self.by_node(total), history).await?;

@@ -1,14 +1,13 @@
 //! Powers a node's machine on or off through its provider, which also works while the platform is down.
 
-use castrum_model::names::{ComponentName, NodeName, Role};
-use castrum_model::status::Phase;
 use castrum_provider::PowerState;
 
 use crate::access::node::{NodeMachine, STOP_TIMES_FILE, stop_times};
-use crate::access::preview::{Preview, preview};
+use crate::access::preview::preview;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, PowerAction, PowerOptions};
 use crate::change::operation::Operation;
+use crate::change::quorum::check_quorum;
 use crate::error::Error;
 use crate::files::write_file;
 use crate::project::context::Context;
@@ -47,7 +46,8 @@ pub async fn set_power(
     let stops = *action != PowerAction::On && before != PowerState::Off;
     if stops {
         if is_master {
-            check_quorum(&preview(context, frontend, context.record()?).await?, frontend, options)?;
+            let current = preview(context, frontend, context.record()?).await?;
+            check_quorum(&current, frontend, node, options.allow_quorum_loss)?;
         }
         approve(frontend, Confirmation::Power(options))?;
     } else {
@@ -74,53 +74,4 @@ pub async fn set_power(
     }
     power.set(&path, PowerState::On).await.map_err(failed("power on"))?;
     Ok(PowerChange { before, after: PowerState::On })
-}
-
-/// Refuses to stop a master that a quorum store needs. Like the disruption check, only warns if the store has too few members to
-/// survive any failure.
-fn check_quorum(current: &Preview, frontend: &dyn Frontend, options: &PowerOptions) -> Result<(), Error> {
-    let desired = &current.desired;
-    let node = &options.node;
-    let components = desired.components(Role::Master.into()).iter();
-    for store in components.filter(|name| desired.renderer.is_quorum(name)) {
-        let members: Vec<&NodeName> = match desired.state.members().get(store) {
-            Some(list) => list.members.keys().collect(),
-            None => desired.masters().map(|(name, _)| name).collect(),
-        };
-        let total = members.len();
-        let needed = members.len() / 2 + 1;
-        let left = members.iter().filter(|name| **name != node && is_serving(current, name, store)).count();
-        if left >= needed || !members.contains(&node) {
-            continue;
-        }
-
-        // A healthy member implies a quorum, which may include `node` even if its agent does not report.
-        let has_quorum = left + 1 == needed && (left > 0 || is_serving(current, node, store));
-        if !has_quorum {
-            frontend.note(&format!("warning: `{store}` has no quorum, or its members cannot be reached\n"));
-            continue;
-        }
-
-        let text = format!(
-            "without {node}, `{store}` loses its quorum: {left} of {total} members remain, and it needs {needed}"
-        );
-        if total > needed && !options.allow_quorum_loss {
-            return Err(Error::refused(text)
-                .hint("start or repair the other masters first, or pass `--allow-quorum-loss`"));
-        }
-        frontend.note(&format!("warning: {text}\n"));
-    }
-    Ok(())
-}
-
-/// Whether the machine of `node` is on, and has recently reported `store` as healthy.
-fn is_serving(current: &Preview, node: &NodeName, store: &ComponentName) -> bool {
-    let Preview { desired, observed, clock, .. } = current;
-    let path = observed.machine_paths().find(|path| path.name == node.as_str());
-    let machine = path.and_then(|path| observed.machine(path));
-    let is_stopped =
-        machine.is_some_and(|machine| matches!(machine.power, PowerState::Off | PowerState::Paused));
-    let heartbeat = observed.recent_heartbeat(node, &desired.limits, clock.now());
-    let status = heartbeat.and_then(|heartbeat| heartbeat.status.components.get(store));
-    !is_stopped && status.is_some_and(|status| status.phase == Phase::Healthy)
 }

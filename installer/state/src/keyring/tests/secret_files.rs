@@ -30,7 +30,9 @@ fn files(keyring: &Keyring, role: Role) -> Files {
         certificates: [("client".to_owned(), client)].into(),
         ..SecretFiles::default()
     };
-    Sealer::new(keyring, ".".as_ref(), NOW, &rng()).files(&wanted, role, NOW + DAY).expect("files")
+    Sealer::new(keyring, &castrum_provider::SecretReader::Local(".".into()), NOW, &rng())
+        .files(&wanted, role, NOW + DAY)
+        .expect("files")
 }
 
 fn client_certificate(files: &Files) -> CertificateDer<'static> {
@@ -112,8 +114,9 @@ fn rsa_key_of_a_seed_is_valid_for_openssl_and_never_changes() {
     keyring.contents.seeds = Seeds::parse(&seeds).expect("seeds");
     let secrets = [("token".to_owned(), SecretType::RsaSigningKey)].into();
     let wanted = SecretFiles { secrets, ..SecretFiles::default() };
-    let files =
-        Sealer::new(&keyring, ".".as_ref(), NOW, &rng()).files(&wanted, Role::Agent, NOW).expect("files");
+    let files = Sealer::new(&keyring, &castrum_provider::SecretReader::Local(".".into()), NOW, &rng())
+        .files(&wanted, Role::Agent, NOW)
+        .expect("files");
 
     let key = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&key, &files["secrets/token.key"]).expect("written");

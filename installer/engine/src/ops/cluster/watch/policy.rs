@@ -1,34 +1,17 @@
 //! Decides what `watch` may do without a person. These functions perform no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::str::FromStr;
 
-use castrum_model::names::{NodeName, Role};
+use castrum_config::blueprint::WatchPolicy;
+use castrum_model::names::{NodeName, Role, Timestamp};
+use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
+use castrum_planner::data_loss::{Data, DataLossPlan};
 use castrum_planner::health::{ClusterHealth, RootCause};
+use castrum_planner::lock::{RepairLog, RepairStep};
 use castrum_planner::plan::{Action, Step};
-use castrum_state::text::clean;
+use castrum_state::text::{clean, utc};
 
 use super::WatchAlert;
-
-/// How many nodes may be down before all repairs pause.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MaxUnhealthy {
-    Nodes(usize),
-    /// A share of all nodes. It is rounded down, but always allows one node.
-    Percent(usize),
-}
-
-impl FromStr for MaxUnhealthy {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let parsed = match text.strip_suffix('%') {
-            Some(share) => share.parse().ok().filter(|share| (1..=100).contains(share)).map(Self::Percent),
-            None => text.parse().ok().map(Self::Nodes),
-        };
-        parsed.ok_or("expected a number of nodes, or a percentage from `1%` to `100%`")
-    }
-}
 
 /// The facts about one declared node.
 #[derive(Debug, Clone)]
@@ -38,6 +21,7 @@ pub(super) struct WatchedNode {
     pub(super) role: Role,
     /// Whether the node has no machine, or no heartbeat within `timeouts.heartbeat`.
     pub(super) is_down: bool,
+    pub(super) has_machine: bool,
     pub(super) is_cordoned: bool,
     /// Whether `node replace` or an earlier pass has requested a replacement that is not finished.
     pub(super) is_being_replaced: bool,
@@ -49,20 +33,18 @@ pub(super) struct WatchedNode {
 
 /// Why no repair may run, if too much of the cluster is down. Such failures usually have a cause that new machines
 /// do not fix, such as a network partition.
-pub(super) fn pause_reason(nodes: &[WatchedNode], limit: MaxUnhealthy) -> Option<String> {
+pub(super) fn pause_reason(nodes: &[WatchedNode], max_percent: u64) -> Option<String> {
     let masters = || nodes.iter().filter(|node| node.role == Role::Master);
     let up = masters().filter(|node| !node.is_down).count();
     let all = masters().count();
     if up <= all / 2 {
         return Some(format!("only {up} of {all} masters are reachable"));
     }
-    let allowed = match limit {
-        MaxUnhealthy::Nodes(count) => count,
-        MaxUnhealthy::Percent(share) => (nodes.len() * share / 100).max(1),
-    };
+    let allowed = (nodes.len() as u64 * max_percent / 100).max(1);
     let down = nodes.iter().filter(|node| node.is_down).count();
-    (down > allowed)
-        .then(|| format!("{down} of {} nodes are down, and `--max-unhealthy` allows {allowed}", nodes.len()))
+    (down as u64 > allowed).then(|| {
+        format!("{down} of {} nodes are down, and `watch.maxUnhealthy` allows {allowed}", nodes.len())
+    })
 }
 
 /// The alerts for the problems of reachable nodes, of the API and of releases. A problem that may pass by itself must
@@ -122,29 +104,82 @@ pub(super) fn cause_message(cause: &RootCause) -> String {
     clean(&format!("{}{log}; run `{}`", cause.describe(&nodes), cause.next))
 }
 
-/// Why the machine of `node`, which is down, must not be replaced now.
-pub(super) fn replacement_obstacle(
+/// The step that is due for `node`, which is down, and the message of its alert. A missing machine needs no step, because the
+/// planner creates it.
+pub(super) fn next_step(
     node: &WatchedNode,
     nodes: &[WatchedNode],
-    allow_data_loss: bool,
-) -> Option<String> {
-    if node.role == Role::Master {
-        Some("masters are never replaced automatically".to_owned())
-    } else if node.is_cordoned {
+    log: &RepairLog,
+    policy: &WatchPolicy,
+    now: Timestamp,
+) -> (Option<RepairStep>, String) {
+    let name = &node.name;
+    let names = [name.clone()];
+    let is_over_budget = !log.clone().spend_budget(&names, policy, now);
+    let obstacle = replacement_obstacle(node, nodes, policy)
+        .or_else(|| is_over_budget.then(|| budget_message(&names, policy)));
+
+    let is_possible =
+        |step: &RepairStep| node.has_machine && (*step == RepairStep::Reboot || obstacle.is_none());
+    let step = log.due_step(name, policy, now).filter(is_possible);
+    let refusal = obstacle.map(|obstacle| format!(" and is not replaced: {obstacle}"));
+    (step, format!("{name} is down{}", refusal.unwrap_or_default()))
+}
+
+pub(super) fn budget_message(nodes: &[NodeName], policy: &WatchPolicy) -> String {
+    let limit = policy.max_replacements_per_day;
+    format!(
+        "a new machine for {} would exceed `watch.maxReplacementsPerDay`, which is {limit}; `castrum apply` ignores that limit",
+        nodes.join(", ")
+    )
+}
+
+/// Why the machine of `node`, which is down, must not be replaced now.
+fn replacement_obstacle(node: &WatchedNode, nodes: &[WatchedNode], policy: &WatchPolicy) -> Option<String> {
+    let forbids_loss = node.has_machine && policy.max_backup_age_seconds.is_none();
+    if node.is_cordoned {
         Some("cordoned nodes are not replaced".to_owned())
     } else if !node.is_replaceable {
         Some("its provider cannot create another host".to_owned())
-    } else if let Some(loss) = node.data_loss.as_ref().filter(|_| !allow_data_loss) {
-        Some(format!("a replacement {loss}; `--allow-data-loss` permits that"))
+    } else if let Some(loss) = node.data_loss.as_ref().filter(|_| forbids_loss) {
+        Some(format!("a replacement {loss}; `watch.restoreVolumes` permits a restore from backups"))
     } else {
-        let other = nodes.iter().find(|other| other.is_being_replaced)?;
+        let other = nodes.iter().find(|other| other.is_being_replaced && other.name != node.name)?;
         Some(format!("the replacement of {} is not finished", other.name))
     }
 }
 
-/// Whether `node` is an agent whose replacement was already approved.
+/// Why a person must decide about the data that `plan` deletes or restores. Only a claim with a recent backup may be lost.
+pub(super) fn data_obstacle(plan: &DataLossPlan, policy: &WatchPolicy, now: Timestamp) -> Option<String> {
+    let Some(max_age) = policy.max_backup_age_seconds else {
+        return plan.losses.first().map(|loss| {
+            format!("the repair would lose {}, and `watch.restoreVolumes` is not set", loss.data)
+        });
+    };
+
+    let is_restored = |data: &Data| {
+        plan.claims.iter().any(|planned| planned.needs_restore && *data == Data::Claim(planned.claim.clone()))
+    };
+    if let Some(loss) = plan.losses.iter().find(|loss| !is_restored(&loss.data)) {
+        return Some(format!("the repair would lose {}, which no backup restores", loss.data));
+    }
+
+    plan.claims.iter().find_map(|ClaimPlan { claim, backup, .. }| match backup {
+        PlannedBackup::New | PlannedBackup::Exempt => None,
+        PlannedBackup::Stored { taken_at, .. } => (now.since(*taken_at) > max_age * 1000).then(|| {
+            format!(
+                "the newest backup of {claim}, from {}, is older than `watch.restoreVolumes.maxBackupAge`",
+                utc(*taken_at)
+            )
+        }),
+        PlannedBackup::Missing { .. } => Some(format!("{claim} has no backup")),
+        PlannedBackup::Unknown { cause } => Some(format!("the backups of {claim} cannot be listed: {cause}")),
+    })
+}
+
+/// Whether the replacement of `node` was already approved.
 pub(super) fn may_delete(node: Option<NodeName>, nodes: &[WatchedNode]) -> bool {
-    find(node, nodes).is_some_and(|node| node.is_being_replaced && node.role != Role::Master)
+    find(node, nodes).is_some_and(|node| node.is_being_replaced)
 }
 
 /// Whether `step` needs a person's approval even though the blueprint is unchanged.
@@ -173,6 +208,8 @@ fn find(name: Option<NodeName>, nodes: &[WatchedNode]) -> Option<&WatchedNode> {
 #[cfg(test)]
 mod tests {
     use castrum_model::names::ResourcePath;
+    use castrum_model::volumes::ClaimName;
+    use castrum_planner::data_loss::DataLoss;
     use castrum_planner::health::{
         AgentReachability, ComponentProblem, MachineState, NodeHealth, NodeProblem, ReleaseProblem,
     };
@@ -186,6 +223,7 @@ mod tests {
             name: format!("nodes-{}", index + 1).parse().unwrap(),
             role: if index < 3 { Role::Master } else { Role::Agent },
             is_down: down.contains(&index),
+            has_machine: true,
             is_cordoned: false,
             is_being_replaced: false,
             is_replaceable: true,
@@ -197,17 +235,16 @@ mod tests {
     #[test]
     fn repairs_pause_above_the_limit_or_without_a_majority_of_masters() {
         for (down, limit, pauses) in [
-            ([3, 4, 5, 6].as_slice(), "40%", false),
-            (&[0, 3, 4, 5, 6], "40%", true),
-            (&[3], "1%", false),
-            (&[3], "0", true),
-            (&[0], "100%", false),
-            (&[0, 1], "100%", true),
+            ([3, 4, 5, 6].as_slice(), 40, false),
+            (&[0, 3, 4, 5, 6], 40, true),
+            (&[3], 1, false),
+            (&[3, 4], 1, true),
+            (&[0], 100, false),
+            (&[0, 1], 100, true),
         ] {
-            let reason = pause_reason(&cluster(7, down), limit.parse().unwrap());
+            let reason = pause_reason(&cluster(7, down), limit);
             assert_eq!(reason.is_some(), pauses, "{down:?} with {limit}");
         }
-        assert!("101%".parse::<MaxUnhealthy>().is_err());
     }
 
     #[test]
@@ -241,28 +278,71 @@ mod tests {
     }
 
     #[test]
-    fn only_one_uncordoned_replaceable_agent_without_data_is_replaced() {
-        let is_replaced = |allow_data_loss, change: fn(&mut [WatchedNode])| {
+    fn only_one_uncordoned_replaceable_node_without_data_is_replaced() {
+        let is_replaced = |max_backup_age_seconds, change: fn(&mut [WatchedNode])| {
             let mut nodes = cluster(2, &[3]);
             change(&mut nodes);
-            replacement_obstacle(&nodes[3], &nodes, allow_data_loss).is_none()
+            replacement_obstacle(
+                &nodes[3],
+                &nodes,
+                &WatchPolicy { max_backup_age_seconds, ..WatchPolicy::default() },
+            )
+            .is_none()
         };
-        assert!(is_replaced(false, |_| {}));
-        assert!(!is_replaced(true, |nodes| nodes[3].role = Role::Master));
-        assert!(!is_replaced(true, |nodes| nodes[3].is_cordoned = true));
-        assert!(!is_replaced(true, |nodes| nodes[3].is_replaceable = false));
-        assert!(!is_replaced(true, |nodes| nodes[4].is_being_replaced = true));
-        for allowed in [false, true] {
-            assert_eq!(is_replaced(allowed, |nodes| nodes[3].data_loss = Some("loses data".into())), allowed);
+        assert!(is_replaced(None, |_| {}));
+        assert!(is_replaced(None, |nodes| nodes[3].role = Role::Master));
+        assert!(!is_replaced(Some(1), |nodes| nodes[3].is_cordoned = true));
+        assert!(!is_replaced(Some(1), |nodes| nodes[3].is_replaceable = false));
+        assert!(!is_replaced(Some(1), |nodes| nodes[4].is_being_replaced = true));
+        for age in [None, Some(1)] {
+            assert_eq!(
+                is_replaced(age, |nodes| nodes[3].data_loss = Some("loses data".into())),
+                age.is_some()
+            );
         }
     }
 
     #[test]
-    fn only_the_machine_of_an_agent_that_is_being_replaced_is_deleted() {
+    fn only_claims_with_a_recent_backup_may_be_lost() {
+        let claim = ClaimName { namespace: "shop".to_owned(), name: "data".to_owned() };
+        let is_permitted = |max_backup_age_seconds, data: Data, backup| {
+            let planned = ClaimPlan {
+                claim: claim.clone(),
+                uid: "a".to_owned(),
+                needs_restore: true,
+                obstacle: None,
+                backup,
+                unschedulable: None,
+                namesake_backup: None,
+                last_restore: None,
+            };
+            let loss = DataLoss { data, release: None, cause: String::new() };
+            let plan = DataLossPlan { losses: vec![loss], claims: vec![planned], ..DataLossPlan::default() };
+            data_obstacle(
+                &plan,
+                &WatchPolicy { max_backup_age_seconds, ..WatchPolicy::default() },
+                Timestamp(60_000),
+            )
+            .is_none()
+        };
+        let lost = || Data::Claim(claim.clone());
+        let stored =
+            || PlannedBackup::Stored { name: "b".to_owned(), taken_at: Timestamp(0), is_consistent: true };
+
+        assert!(is_permitted(Some(60), lost(), stored()));
+        assert!(!is_permitted(Some(59), lost(), stored()));
+        assert!(!is_permitted(None, lost(), stored()));
+        assert!(!is_permitted(Some(60), lost(), PlannedBackup::Missing { store: String::new() }));
+        assert!(!is_permitted(Some(60), lost(), PlannedBackup::Unknown { cause: String::new() }));
+        assert!(!is_permitted(Some(60), Data::Volume { name: "retained".to_owned() }, stored()));
+    }
+
+    #[test]
+    fn only_the_machine_of_a_node_that_is_being_replaced_is_deleted() {
         let mut nodes = cluster(2, &[]);
         nodes[0].is_being_replaced = true;
         nodes[3].is_being_replaced = true;
-        for (node, expected) in [("nodes-1", true), ("nodes-4", false), ("nodes-5", true), ("old-1", true)] {
+        for (node, expected) in [("nodes-1", false), ("nodes-4", false), ("nodes-5", true), ("old-1", true)] {
             let path = ResourcePath::machine(&"here".parse().unwrap(), &node.parse().unwrap());
             let step = Step::new(Action::Remove { path }, StepReason::Replaced);
             assert_eq!(needs_approval(&step, &nodes), expected, "{node}");

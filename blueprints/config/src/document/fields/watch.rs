@@ -1,0 +1,66 @@
+//! The fields of the `watch` section.
+
+use crate::document::formats::StringFormat;
+use crate::document::types::{Field, Presence, Record, Shape};
+
+pub(super) const WATCH_FIELD: Field = Field {
+    key: "watch",
+    shape: Shape::Record(&WATCH),
+    presence: Presence::Optional("every field has its default"),
+    description: "What `castrum watch` may do without a person. Nothing is repaired unless that command runs.",
+    example: "{ replaceAfter: 30m }",
+};
+
+static WATCH: Record = Record {
+    title: "the `watch` section",
+    fields: &[
+        Field {
+            key: "rebootAfter",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("5m"),
+            description: "How long a node must be down before its machine's power is cycled.",
+            example: "10m",
+        },
+        Field {
+            key: "replaceAfter",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("10m"),
+            description: "How long a node must stay down after that reboot before its machine is replaced.",
+            example: "30m",
+        },
+        Field {
+            key: "maxReplacementsPerDay",
+            shape: Shape::Integer(0, 1000),
+            presence: Presence::Default("3"),
+            description: "How many dead or deleted machines are replaced in any 24 hours.",
+            example: "0",
+        },
+        Field {
+            key: "maxUnhealthy",
+            shape: Shape::Text(StringFormat::Percentage),
+            presence: Presence::Default("40%"),
+            description: "All repairs pause while more than this share of the nodes is down. One node is always allowed.",
+            example: "20%",
+        },
+        Field {
+            key: "restoreVolumes",
+            shape: Shape::Record(&RESTORE_VOLUMES),
+            presence: Presence::Optional(
+                "a node with local volumes is not replaced, and lost volumes are not restored",
+            ),
+            description: "Permits restoring the local volumes of a dead machine from their backups. Later writes are lost.",
+            example: "{ maxBackupAge: 2d }",
+        },
+    ],
+};
+
+static RESTORE_VOLUMES: Record = Record {
+    title: "a permission to restore volumes",
+    fields: &[Field {
+        key: "maxBackupAge",
+        shape: Shape::Text(StringFormat::Age),
+        presence: Presence::Required,
+        description: "If the newest backup of one of the volumes is older, a person must decide.",
+        example: "2d",
+    }],
+};

@@ -1,0 +1,191 @@
+//! Carries out one repair, within the policy's limits.
+
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role};
+use castrum_planner::lock::{RepairLog, StateChange};
+use castrum_planner::plan::Action;
+use castrum_provider::PowerState;
+
+use super::{hold, policy, software_hold, watched_nodes};
+use crate::access::preview::Preview;
+use crate::change::approve::approve;
+use crate::change::check::CheckedPlan;
+use crate::change::checked_plan;
+use crate::change::frontend::Confirmation;
+use crate::change::intent::{Goal, Intent};
+use crate::change::operation::Operation;
+use crate::change::prepare::Plan;
+use crate::change::quorum::require_quorum_without;
+use crate::error::Error;
+use crate::project::context::Context;
+
+/// The work for one run.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Repair {
+    Platform,
+    Software,
+    Replace(NodeName),
+    /// Restores the claims that a replacement has left without a volume.
+    Restore,
+}
+
+impl Repair {
+    /// Runs the repair, and returns a sentence that describes it. `None` if there turns out to be nothing to do.
+    pub(super) async fn run(&self, operation: &Operation<'_>) -> Result<Option<String>, Error> {
+        let Operation { context, frontend, .. } = *operation;
+        let policy = &context.blueprint.watch;
+        let mut checked = self.plan(operation).await?;
+
+        // This plan is from a new observation, so the policy must hold for it too.
+        let Plan { preview, report, .. } = checked.plan();
+        let nodes = watched_nodes(preview);
+        if let Self::Replace(replaced) = self
+            && nodes.iter().any(|node| node.name == *replaced && !node.is_down)
+        {
+            return Err(Error::refused(format!("{replaced} is reachable again and was not replaced")));
+        }
+        if let Some((_, message)) =
+            hold(preview, report, &nodes, policy).or_else(|| software_hold(&report.software))
+        {
+            return Err(Error::refused(message));
+        }
+
+        let created = new_machines(checked.plan());
+        let mut log = preview.desired.state.repairs().clone();
+        if *self == Self::Restore && !report.data_loss.restores_claims() {
+            log.may_have_lost_claims = false;
+            return save_log(context, log).map(|()| None);
+        }
+        if !log.spend_budget(&created, policy, report.now) {
+            return Err(Error::refused(policy::budget_message(&created, policy)));
+        }
+        log.may_have_lost_claims |= !created.is_empty() && policy.max_backup_age_seconds.is_some();
+
+        // A master that only seems dead would keep its keys, and a volume would be in use twice.
+        let removals = preview.removals();
+        for node in nodes.iter().filter(|node| node.is_down) {
+            let machine = &preview.desired.nodes[&node.name].machine;
+            if removals.contains(machine)
+                && (node.role == Role::Master || !report.data_loss.losses.is_empty())
+            {
+                require_quorum_without(preview, &node.name)?;
+                power_off(preview, machine).await?;
+            }
+        }
+
+        checked.change_state(StateChange::SetRepairs(log));
+        let approved = checked.approve(frontend, Confirmation::Implied("This repairs the cluster."))?;
+        let result = Box::pin(approved.execute(operation)).await?;
+        if let Some(class) = result.run.failure {
+            let platform = result.run.outcome.plan.failures.iter();
+            let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
+            let software = result.errors.iter().map(Error::summary);
+            let causes = platform.chain(software).take(1).collect();
+            return Err(Error { causes, ..Error::new(class, "the repair did not complete") });
+        }
+
+        let mut log = result.record.state.repairs().clone();
+        log.end_outages(&created);
+        save_log(context, log)?;
+        Ok(Some(match self {
+            Self::Software => "repaired the software".to_owned(),
+            Self::Restore => "restored the lost volumes".to_owned(),
+            _ if created.is_empty() => "repaired the cluster".to_owned(),
+            _ => format!("replaced {}", created.join(", ")),
+        }))
+    }
+
+    /// If volumes that are already lost may not be restored, the plan leaves them out. Their node is still worth a new machine.
+    async fn plan<'a>(&self, operation: &Operation<'a>) -> Result<CheckedPlan<'a>, Error> {
+        let policy = &operation.context.blueprint.watch;
+        let plan = async |allows_restores| {
+            let mut record = operation.context.existing_record()?;
+            if let Self::Replace(node) = self {
+                record.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+            }
+            let goal = if *self == Self::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
+            Box::pin(checked_plan(
+                operation,
+                Intent { goal, allows_restores, next: Some(record), ..Intent::default() },
+            ))
+            .await
+        };
+
+        let checked = plan(policy.max_backup_age_seconds.is_some()).await?;
+        let report = &checked.plan().report;
+        let Some(obstacle) = policy::data_obstacle(&report.data_loss, policy, report.now) else {
+            return Ok(checked);
+        };
+        if !report.data_loss.losses.is_empty() || *self == Self::Restore {
+            return Err(Error::refused(obstacle));
+        }
+
+        drop(checked);
+        let checked = plan(false).await?;
+        if checked.plan().report.data_loss.losses.is_empty() {
+            Ok(checked)
+        } else {
+            Err(Error::refused(obstacle))
+        }
+    }
+}
+
+/// The nodes that get a new machine.
+fn new_machines(plan: &Plan<'_>) -> Vec<NodeName> {
+    let desired = &plan.preview.desired;
+    let created = plan.report.forecast.steps().filter_map(|step| match &step.action {
+        Action::Ensure(ensure) if ensure.create && ensure.path.kind == ResourceKind::Machine => {
+            ensure.path.node()
+        }
+        _ => None,
+    });
+    created
+        .filter(|node| desired.nodes.get(node).is_some_and(|node| !desired.is_existing_host(node)))
+        .collect()
+}
+
+pub(super) fn save_log(context: &Context, log: RepairLog) -> Result<(), Error> {
+    Ok(context.project.update_state(|record| record.state.apply(StateChange::SetRepairs(log)))?)
+}
+
+/// Cuts the power of a machine, and fails unless its provider then reports it as off.
+async fn power_off(preview: &Preview, machine: &ResourcePath) -> Result<(), Error> {
+    let name = &machine.name;
+    let unconfirmed = || Error::refused(format!("the provider has not confirmed that {name} is off"));
+    let power =
+        preview.sites.provider_for(machine).and_then(|provider| provider.power()).ok_or_else(unconfirmed)?;
+    let failed = |failure| Error::from_failure(&format!("failed to cut the power of {name}: "), failure);
+
+    if power.state(machine).await.map_err(failed)? == PowerState::Off {
+        return Ok(());
+    }
+    power.kill(machine).await.map_err(failed)?;
+    if power.state(machine).await.map_err(failed)? == PowerState::Off { Ok(()) } else { Err(unconfirmed()) }
+}
+
+/// Cycles the power of a node's machine, and does not wait for the node. Returns `false` if its provider cannot do that.
+/// The shutdown is graceful if the machine still responds, because only its node agent may have failed.
+pub(super) async fn reboot(
+    operation: &Operation<'_>,
+    preview: &Preview,
+    node: &NodeName,
+) -> Result<bool, Error> {
+    require_quorum_without(preview, node)?;
+
+    // A reboot that fails or is impossible counts too, so that the replacement follows.
+    let mut log = operation.context.existing_record()?.state.repairs().clone();
+    log.record_reboot(node, preview.clock.now());
+    save_log(operation.context, log)?;
+
+    let machine = &preview.desired.nodes[node].machine;
+    let Some(power) = preview.sites.provider_for(machine).and_then(|provider| provider.power()) else {
+        return Ok(false);
+    };
+    approve(operation.frontend, Confirmation::Implied(&format!("This reboots {node}.")))?;
+
+    let failed = |failure| Error::from_failure(&format!("failed to reboot {node}: "), failure);
+    if power.set(machine, PowerState::Off).await.is_err() {
+        power.kill(machine).await.map_err(failed)?;
+    }
+    power.set(machine, PowerState::On).await.map_err(failed)?;
+    Ok(true)
+}
