@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 use program::castrum;
 use state_file::write_state;
 
+/// The start of both phases of a replacement in the state file.
+const REPLACEMENT_MARK: &str = r#""phase": "replac"#;
+
 const SMALL: &str = concat!(
     "\
 apiVersion: castrum/v1
@@ -139,7 +142,7 @@ fn node_replace_recreates_the_machine() {
     }
     assert_ne!(created(&cluster), before);
     let lock = cluster.state_file();
-    assert!(!lock.contains("replac") && !lock.contains("cordons"), "{lock}");
+    assert!(!lock.contains(REPLACEMENT_MARK) && !lock.contains("cordons"), "{lock}");
     cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
 
@@ -240,14 +243,14 @@ fn image_upgrade_and_rollback_replace_all_machines() {
     cluster.run(&["upgrade", "--images", "--check", "--detailed-exitcode"], 2);
     cluster.run(&["upgrade", "--images"], 64);
     assert!(
-        cluster.state_file().contains("image-1") && !cluster.state_file().contains("replac"),
+        cluster.state_file().contains("image-1") && !cluster.state_file().contains(REPLACEMENT_MARK),
         "an unconfirmed upgrade should pin nothing"
     );
     let output = cluster.run(&["upgrade", "--images", "--yes"], 0).1;
     assert!(output.contains("will remove masters-3"), "{output}");
     let newer = cluster.ids();
     assert_eq!(replaced(&before, &newer).len(), 5);
-    assert!(!cluster.state_file().contains("replac"), "{}", cluster.state_file());
+    assert!(!cluster.state_file().contains(REPLACEMENT_MARK), "{}", cluster.state_file());
     let output = cluster.run(&["upgrade", "--images", "--yes"], 0).1;
     assert!(output.contains("already the newest"), "{output}");
     cluster.run(&["rollback", "--images", "--yes"], 0);
@@ -259,7 +262,7 @@ fn image_upgrade_and_rollback_replace_all_machines() {
     );
     let output = alone.run(&["upgrade", "--images", "--yes"], 24).1;
     assert!(output.contains("no other master is a member"), "{output}");
-    assert!(alone.state_file().contains("image-1") && !alone.state_file().contains("replac"));
+    assert!(alone.state_file().contains("image-1") && !alone.state_file().contains(REPLACEMENT_MARK));
     let output = alone.run(&["rollback", "--images", "--yes"], 1).1;
     assert!(output.contains("error"), "{output}");
 }
@@ -270,7 +273,7 @@ fn unrelated_commands_do_not_start_pending_replacements() {
     let before = cluster.ids();
     cluster.write_blueprint(&REPLACEMENT_BLUEPRINT.replace("4GiB", "8GiB"));
     cluster.run(&["node", "cordon", "agents-1"], 0);
-    assert!(!cluster.state_file().contains("replac"), "{}", cluster.state_file());
+    assert!(!cluster.state_file().contains(REPLACEMENT_MARK), "{}", cluster.state_file());
     assert!(
         cluster.run(&["plan", "-v"], 0).0.contains("recreate"),
         "`plan` should still show the pending replacement"
@@ -341,7 +344,7 @@ fn pending_replacement_can_be_cancelled() {
         serde_json::json!({"format_version": 1, "kind": "cancellation", "node": "agents-1", "cancelled": true})
     );
     assert!(
-        !cluster.state_file().contains("replac") && !cluster.state_file().contains("requested"),
+        !cluster.state_file().contains(REPLACEMENT_MARK) && !cluster.state_file().contains("requested"),
         "{}",
         cluster.state_file()
     );
@@ -359,12 +362,12 @@ fn replacement_cannot_be_cancelled_once_started_or_while_the_blueprint_needs_it(
     cluster.write_blueprint(&dead);
     let output = castrum(cluster.0.path(), &["node", "replace", "agents-1", "--yes"]);
     assert_ne!(output.status.code(), Some(0), "{output:?}");
-    assert!(cluster.state_file().contains("replacing"), "{}", cluster.state_file());
+    assert!(cluster.state_file().contains(&format!("{REPLACEMENT_MARK}ing")), "{}", cluster.state_file());
     assert!(cancel("agents-1").contains("agents-1 is already being decommissioned"));
     cluster.write_blueprint(REPLACEMENT_BLUEPRINT);
     cluster.run(&["apply", "--yes"], 0);
     assert!(
-        !cluster.state_file().contains("replac") && !cluster.state_file().contains("replacing"),
+        !cluster.state_file().contains(REPLACEMENT_MARK) && !cluster.state_file().contains("replacing"),
         "{}",
         cluster.state_file()
     );
