@@ -162,9 +162,12 @@ docs: ## Build the documentation site
 
 # ONLY=scale,fleet selects benchmarks. Only the programs that `bench` measures need an optimized build.
 COMMA := ,
-bench: setup-test setup-vm setup-wireguard build $(if $(ONLY),,bench-clouds) ## Run the benchmarks
+bench: setup-test setup-vm setup-wireguard build $(if $(ONLY),,bench-clouds bench-autoscaler) ## Run the benchmarks
 	$(CARGO) build --bin bench --test clouds
 	$(TARGET)/debug/bench $(subst $(COMMA), ,$(ONLY))
+
+bench-autoscaler:
+	cargo bench --package castrum-autoscaler --bench decision
 
 # Counts API calls, so it needs no optimized build. OpenStack is included while its testbed is up.
 BENCH_CLOUDS ?= $(EMULATED) $(if $(wildcard $(TARGET)/openstack/run/ready),openstack)

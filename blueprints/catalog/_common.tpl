@@ -160,6 +160,7 @@ metadata:
   labels: {{- include "castrum.labels" . | nindent 4 }}
   annotations:
     checksum/config: {{ include "castrum.checksum" . | quote }}
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
     {{- range $key, $value := .annotations }}
     {{ $key }}: {{ $value | toString | quote }}
     {{- end }}

@@ -54,6 +54,11 @@ impl Bucket {
         bucket
     }
 
+    /// A cluster's state needs them. The server starts its lock service about 15 s after the rest.
+    pub fn await_conditional_writes(&self) {
+        self.curl("/conditional", &["--request", "PUT", "--header", "If-None-Match: *", "--json", "{}"]);
+    }
+
     pub fn put(&self, key: &str) {
         self.curl(&format!("/{key}"), &["--request", "PUT", "--json", "{}"]);
     }

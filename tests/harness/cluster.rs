@@ -75,7 +75,7 @@ impl Cluster {
             backup: None,
             alerts: Alerts::default(),
             https: None,
-            watch: castrum_config::blueprint::WatchPolicy::default(),
+            watch: castrum_config::watch::WatchPolicy::default(),
         };
         Self { blueprint, stack, record }
     }
@@ -87,6 +87,7 @@ impl Cluster {
             role,
             site: site(),
             count,
+            autoscale: None,
             architecture: Architecture::Amd64,
             os: None,
             image: None,

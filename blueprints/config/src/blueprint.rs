@@ -20,6 +20,7 @@ use crate::document::formats::parse_bucket_url;
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
 use crate::software::{BundleConfig, Release, RepositoryCredentials};
+use crate::watch::WatchPolicy;
 
 /// One cluster, as its blueprint declares it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -158,7 +159,9 @@ impl Site {
 pub struct Group {
     pub role: Role,
     pub site: SiteName,
+    /// The number of nodes. With `autoscale`, it is the maximum, and the state says which of these nodes exist.
     pub count: u32,
+    pub autoscale: Option<Autoscale>,
     #[serde(default, skip_serializing_if = "Architecture::is_default")]
     pub architecture: Architecture,
     /// The group's own OS release. [`Blueprint::image_of`] applies the defaults.
@@ -202,6 +205,16 @@ impl Group {
     pub fn kind(&self) -> NodeKind {
         NodeKind::new(self.role, self.ingress)
     }
+}
+
+/// A group's `autoscale` section. [`Group::count`] has its `max`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Autoscale {
+    pub min: u32,
+    /// How long a node must be unneeded before it leaves.
+    pub remove_after_seconds: u32,
+    /// Whether a node with local volumes may leave, after they have moved.
+    pub moves_volumes: bool,
 }
 
 /// The properties of a node that decide which components it runs.
@@ -274,31 +287,6 @@ impl Https {
             "the terms of Let's Encrypt: https://letsencrypt.org/repository/".to_owned()
         } else {
             format!("the terms of the CA: see `meta.termsOfService` at {}", self.server)
-        }
-    }
-}
-
-/// The blueprint's `watch` section.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WatchPolicy {
-    /// Counted from the pass that found the node down.
-    pub reboot_after_seconds: u32,
-    /// Counted from the reboot.
-    pub replace_after_seconds: u32,
-    pub max_replacements_per_day: u32,
-    pub max_unhealthy_percent: u64,
-    /// `restoreVolumes.maxBackupAge`. `None` permits no restore.
-    pub max_backup_age_seconds: Option<u64>,
-}
-
-impl Default for WatchPolicy {
-    fn default() -> Self {
-        Self {
-            reboot_after_seconds: 300,
-            replace_after_seconds: 600,
-            max_replacements_per_day: 3,
-            max_unhealthy_percent: 40,
-            max_backup_age_seconds: None,
         }
     }
 }
@@ -469,8 +457,14 @@ impl StateBackendConfig {
     /// Parses a value of `state.url`. The other fields get their defaults.
     pub fn from_url(url: &str) -> Option<Self> {
         let (store, bucket, prefix) = parse_bucket_url(url)?;
-        let (bucket, prefix) = (bucket.to_owned(), prefix.to_owned());
-        Some(Self { store, bucket, prefix, endpoint: None, region: None, lease_seconds: 30 })
+        Some(Self {
+            store,
+            bucket: bucket.to_owned(),
+            prefix: prefix.to_owned(),
+            endpoint: None,
+            region: None,
+            lease_seconds: 30,
+        })
     }
 }
 

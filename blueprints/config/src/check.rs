@@ -12,6 +12,7 @@ mod machines;
 mod software;
 mod ssh;
 mod unsupported;
+mod watch;
 mod zones;
 
 use std::collections::BTreeMap;
@@ -54,6 +55,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.unsupported_access();
         validator.state();
         validator.backup();
+        validator.watch_on_masters();
         validator.mirrors();
         validator.software();
 
@@ -159,8 +161,12 @@ impl<'a> Validator<'a> {
         self.site(group)?.provider.as_deref()
     }
 
-    /// Returns a group's `count`, else its number of `machines`, else 1. `None` if an input is invalid.
+    /// Returns a group's `autoscale.max` or `count`, else its number of `machines`, else 1. `None` if an input is invalid.
     fn count(&self, group: &RawGroup) -> Option<u32> {
+        if group.autoscale != FieldValue::Absent {
+            return group.autoscale.valid().map(|autoscale| autoscale.max);
+        }
+
         match (&group.machines, &group.count) {
             (_, FieldValue::Valid(count)) => Some(*count),
             (FieldValue::Valid(machines), FieldValue::Absent) => u32::try_from(machines.len()).ok(),
@@ -303,7 +309,7 @@ impl<'a> Validator<'a> {
         let checks = raw.checks.iter().map(|(name, check)| Some((name.clone(), check.clone()?)));
         let releases = raw.software.iter().map(|(name, raw)| Some((name.parse().ok()?, raw.release.clone())));
 
-        Some(Blueprint {
+        let mut blueprint = Blueprint {
             default_os: castrum_model::os::RELEASE.to_owned(),
             name: raw.name.as_ref()?.parse().ok()?,
             sites: sites.collect::<Option<_>>()?,
@@ -326,8 +332,13 @@ impl<'a> Validator<'a> {
             backup: raw.backup.clone(),
             alerts: raw.alerts.clone(),
             https: raw.https.clone(),
-            watch: raw.watch,
-        })
+            watch: raw.watch.clone(),
+        };
+        if let Some((on_masters, state)) = raw.watch.on_masters.as_ref().zip(raw.state.as_ref()) {
+            let settings = on_masters.settings(state, blueprint.sites.values());
+            blueprint.stack.settings.insert(crate::watch::COMPONENT.to_owned(), settings);
+        }
+        Some(blueprint)
     }
 }
 

@@ -20,3 +20,4 @@ pub mod stacks;
 mod url;
 pub mod user_data;
 pub mod value_path;
+pub mod watch;

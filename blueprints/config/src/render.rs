@@ -77,6 +77,8 @@ pub struct NodeContext<'a> {
     pub instance: Option<&'a CloudInstance>,
     /// Whether the node is behind a load balancer of its provider.
     pub is_load_balanced: bool,
+    /// The number of the node's last OS update. No template reads it.
+    pub os_update: Option<u32>,
 }
 
 /// The template variables for the cluster. The list of all nodes is built on demand, because most templates
@@ -185,8 +187,6 @@ pub struct RenderInputs {
     pub components: BTreeMap<ComponentName, ComponentInputs>,
     /// The fingerprint of each of the user's secrets, by reference.
     pub secrets: BTreeMap<String, Digest>,
-    /// The number of the last OS update.
-    pub os_update: Option<u32>,
     /// The version of the stack's defaults when the cluster was created.
     pub defaults_version: Option<u32>,
 }
@@ -211,7 +211,6 @@ pub struct Renderer {
     hosts: BTreeMap<String, Value>,
     firewall: Firewall,
     has_wireguard: bool,
-    os_update: Option<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -329,7 +328,6 @@ impl Renderer {
             firewall,
             has_wireguard: stack.has_wireguard(),
             secrets: stack.secrets.clone(),
-            os_update: inputs.os_update,
         })
     }
 
@@ -533,6 +531,7 @@ impl Renderer {
             disks: &group.disks,
             instance: None,
             is_load_balanced: true,
+            os_update: None,
         });
         let nodes: Vec<_> = nodes.collect();
 
@@ -571,11 +570,11 @@ impl Renderer {
 pub struct Session<'a> {
     renderer: &'a Renderer,
     cluster: &'a ClusterContext<'a>,
-    shared: BTreeMap<(ComponentName, NodeKind, Architecture), Rendered>,
+    shared: BTreeMap<(ComponentName, NodeKind, Architecture, Option<u32>), Rendered>,
     shared_files: BTreeMap<(ComponentName, Role, Architecture), SharedFiles>,
     classes: Classes,
     /// The results of [`Self::render_sample`], by group.
-    samples: BTreeMap<(ComponentName, String), Rendered>,
+    samples: BTreeMap<(ComponentName, String, Option<u32>), Rendered>,
 }
 
 /// The output of each of a component's `shared_templates`, from the first node of a role that rendered it.
@@ -590,7 +589,7 @@ impl Session<'_> {
                 _ => self.render_one(name, node),
             };
         }
-        let key = (name.clone(), node.kind(), node.architecture);
+        let key = (name.clone(), node.kind(), node.architecture, node.os_update);
         if let Some(rendered) = self.shared.get(&key) {
             return Ok(rendered.clone());
         }
@@ -606,7 +605,7 @@ impl Session<'_> {
         name: &ComponentName,
         node: &NodeContext<'_>,
     ) -> Result<Rendered, RenderError> {
-        let key = (name.clone(), node.group.to_owned());
+        let key = (name.clone(), node.group.to_owned(), node.os_update);
         if let Some(rendered) = self.samples.get(&key) {
             return Ok(rendered.clone());
         }
@@ -694,7 +693,7 @@ impl Session<'_> {
             restore: None,
             availability: expander.availability(component)?,
             credentials: None,
-            os_update: self.renderer.os_update,
+            os_update: node.os_update,
             secrets: expander.secret_files(component, &self.renderer.secrets, provided_secrets, node.role)?,
             sealed: None,
             digest: Digest::of(b""),
@@ -882,7 +881,6 @@ mod tests {
         let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
             defaults_version: Some(1),
-            os_update: None,
             secrets: BTreeMap::new(),
             cluster: ClusterId::from_bytes([1; 6]),
             name: blueprint.name.clone(),
@@ -999,6 +997,7 @@ mod tests {
                     Value::Bool(enabled) => json!(!enabled),
                     Value::String(text) if text.is_empty() => json!("192.0.2.10"),
                     Value::String(_) => json!("none"),
+                    Value::Array(items) if items.is_empty() => json!(["item"]),
                     other => panic!("add a way to toggle the default {other} of `{owner}.{setting}`"),
                 };
                 let mut one_toggled = defaults.clone();
@@ -1043,6 +1042,7 @@ mod tests {
             disks: &[],
             instance: None,
             is_load_balanced: true,
+            os_update: None,
         }
     }
 

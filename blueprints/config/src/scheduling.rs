@@ -29,6 +29,17 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
             ),
             hint: Some(format!("remove `{field}`")),
         }));
+        if group.autoscale.is_some() && !stack.kubernetes {
+            problems.push(Problem {
+                keys: ["groups", name.as_str(), "autoscale"].map(str::to_owned).into(),
+                code: Code::Conflict,
+                message: format!(
+                    "`autoscale` follows Kubernetes pods, which the stack `{}` lacks",
+                    stack.name
+                ),
+                hint: Some("set `count` instead".to_owned()),
+            });
+        }
     }
 
     let populated = || blueprint.groups.values().filter(|group| group.count > 0);

@@ -344,7 +344,7 @@ pub struct ComponentManifest {
     /// unchanged since the node joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
-    /// The number of the cluster's last OS update. It is part of every component, because a reboot interrupts them all.
+    /// The number of the node's last OS update. It is part of every component, because a reboot interrupts them all.
     /// A node installs its distribution's updates when the number grows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os_update: Option<u32>,

@@ -53,6 +53,10 @@ pub struct Desired {
     pub name: ClusterName,
     pub resources: Arc<BTreeMap<ResourcePath, ResourceSpec>>,
     pub nodes: Arc<BTreeMap<NodeName, DesiredNode>>,
+    /// The nodes that the groups with `autoscale` could add.
+    pub spare_nodes: Arc<BTreeMap<NodeName, DesiredNode>>,
+    /// The master on which the command runs. It reaches all nodes at their addresses inside the cluster.
+    pub local_master: Option<NodeName>,
     /// The components that each kind of node runs, in boot order.
     pub components_by_kind: BTreeMap<NodeKind, Vec<ComponentName>>,
     /// The requirements that the machines of each kind of node must meet before anything is installed.
@@ -79,6 +83,8 @@ pub struct Desired {
     /// For each bundle of the masters from before the last upgrade, its builds for other architectures.
     pub previous_variants: Arc<BTreeMap<(Digest, Architecture), Blob>>,
     pub limits: Limits,
+    /// The number of the last OS update of all nodes.
+    pub os_update: Option<u32>,
     /// The seconds that an unfinished OS update, with its reboot, adds to the time in which a node must become healthy.
     pub os_update_seconds: u32,
     /// `certificates.lifetime`, in seconds.
@@ -330,6 +336,8 @@ pub struct DesiredNode {
     pub installed_address: Option<IpAddr>,
     /// The `nodeName` of an SSH host, in the form in which a cloud reports such a name. The host has no say in it.
     pub named_instance: Option<CloudInstance>,
+    /// The node installs its distribution's updates when this number grows.
+    pub os_update: Option<u32>,
 }
 
 impl DesiredNode {
@@ -364,6 +372,7 @@ impl DesiredNode {
             disks: &self.disks,
             instance: instance.or(self.named_instance.as_ref()),
             is_load_balanced: self.is_load_balanced,
+            os_update: self.os_update,
         }
     }
 
@@ -447,6 +456,7 @@ pub fn resolve(
 
     let mut resources = BTreeMap::new();
     let mut nodes = BTreeMap::new();
+    let mut spare_nodes = BTreeMap::new();
     for site in blueprint.sites.keys() {
         let provider =
             capabilities.get(site).ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;
@@ -466,8 +476,8 @@ pub fn resolve(
             }
 
             let is_load_balanced = infrastructure.balancer_spec(machine_role(group, provider)).is_some();
+            let scaled_nodes = record.scaled_nodes(name, group);
             for (ordinal, host) in node_ordinals(&pins.sites, name, group) {
-                resources.extend(infrastructure.machine(name, group, ordinal, host, image));
                 let node_name = NodeName::of(name, ordinal);
                 let node = DesiredNode {
                     role: group.role,
@@ -486,8 +496,14 @@ pub fn resolve(
                     is_load_balanced,
                     installed_address: installed_address(record, group, &node_name, host),
                     named_instance: pins.host(&node_name).or(host).and_then(named_instance),
+                    os_update: record.state.os_updates().number_of(&node_name, pins.os_update),
                 };
-                nodes.insert(node_name, node);
+                if scaled_nodes.as_ref().is_some_and(|declared| !declared.contains(&node_name)) {
+                    spare_nodes.insert(node_name, node);
+                } else {
+                    resources.extend(infrastructure.machine(name, group, ordinal, host, image));
+                    nodes.insert(node_name, node);
+                }
             }
         }
     }
@@ -504,6 +520,8 @@ pub fn resolve(
         name: blueprint.name.clone(),
         resources: Arc::new(resources),
         nodes: Arc::new(nodes),
+        spare_nodes: Arc::new(spare_nodes),
+        local_master: None,
         components_by_kind: NodeKind::all().into_iter().map(components).collect(),
         preflight: preflight.collect(),
         container_ranges: container_ranges(blueprint, stack).into(),
@@ -519,7 +537,8 @@ pub fn resolve(
         agents,
         previous_variants: Arc::new(previous_variants(pins)),
         limits: blueprint.limits,
-        os_update_seconds: if record.is_updating_os() {
+        os_update: pins.os_update,
+        os_update_seconds: if record.is_updating_os() || !record.state.os_updates().batch().is_empty() {
             OS_UPDATE_SECONDS.saturating_add(blueprint.limits.boot_seconds)
         } else {
             0
@@ -680,7 +699,6 @@ pub fn renderer(
         name: record.pins.cluster_name.clone(),
         components: components.collect(),
         secrets: record.pins.secrets.clone(),
-        os_update: record.pins.os_update,
         defaults_version: record.pins.defaults_version,
     };
     Renderer::new(blueprint, stack, &inputs)

@@ -197,7 +197,9 @@ impl BundleJob {
             return relocate(tree, self.spec.architecture).map(|()| None);
         }
         if self.spec.self_contained {
-            tree.check_libraries(&GLIBC_LIBRARIES)?;
+            // Castrum's own programs unwind with libgcc, on which every distribution's glibc package depends.
+            let unwinder = self.spec.program().map(|_| "libgcc_s.so.1");
+            tree.check_libraries(&GLIBC_LIBRARIES.into_iter().chain(unwinder).collect::<Vec<_>>())?;
         }
         Ok(tree.needed_glibc())
     }

@@ -30,7 +30,7 @@ pub(crate) mod safeguards;
 pub(crate) mod saved_plan;
 pub(crate) mod start_over;
 mod upgrade_guard;
-mod volume_moves;
+pub(crate) mod volume_moves;
 
 use castrum_planner::plan::Progress;
 

@@ -5,6 +5,8 @@ pub const SYSTEM_NAMESPACE: &str = "castrum-system";
 /// The label with Castrum's name for a node, which may differ from the name of its Node. The kubelet sets the label when
 /// it registers, and an admission policy verifies it. On a volume, it names the node that has the data.
 pub const NODE_LABEL: &str = "castrum.internal/node";
+/// Marks the Nodes that accept new volumes.
+pub const STORAGE_NODE_LABEL: &str = "node-restriction.kubernetes.io/castrum-storage";
 /// A local volume's pods can run only on the Node that has this label, followed by the volume's name. A kubelet cannot
 /// set such a label.
 pub const VOLUME_LABEL_PREFIX: &str = "node-restriction.kubernetes.io/castrum-volume-";

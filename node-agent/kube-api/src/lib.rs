@@ -16,4 +16,5 @@ pub mod observability;
 pub mod pods;
 pub mod quantity;
 pub mod requests;
+pub mod scheduling;
 pub mod tolerant;

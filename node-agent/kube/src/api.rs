@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 pub use castrum_kube_api::keys::{NODE_LABEL, SYSTEM_NAMESPACE};
+pub use castrum_kube_api::scheduling::{is_cordoned, is_node_ready};
 use castrum_kube_api::tolerant::DepthLimit;
 use castrum_model::names::NodeName;
 use http_body_util::BodyExt as _;
@@ -94,10 +95,6 @@ pub fn conditions(node: &Node) -> impl Iterator<Item = &NodeCondition> {
     node.status.iter().flat_map(|status| status.conditions.iter().flatten())
 }
 
-pub fn is_node_ready(node: &Node) -> bool {
-    conditions(node).any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
 /// The Node's first IPv4 address of this type, such as `InternalIP`.
 pub fn address(node: &Node, kind: &str) -> Option<Ipv4Addr> {
     let addresses = node.status.as_ref()?.addresses.iter().flatten();
@@ -125,10 +122,6 @@ where
 {
     let patch = json!({ "metadata": { "resourceVersion": object.resource_version() }, "status": status });
     api.patch_status(&object.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
-}
-
-pub fn is_cordoned(node: &Node) -> bool {
-    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
 }
 
 /// Treats a write as done if the object was deleted, created or changed in the meantime. The next pass sees that change.

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use castrum_kube_api::keys::{OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
+use castrum_kube_api::scheduling::parse_taint;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, Taint};
 use kube::api::ListParams;
@@ -57,13 +58,6 @@ struct Record {
 /// Every master runs this controller. One with an older blueprint must not undo the work of the others.
 fn is_outdated(received: Timestamp, recorded: Timestamp, now: Timestamp) -> bool {
     received < recorded && recorded <= now
-}
-
-pub fn parse_taint(text: &str) -> Option<Taint> {
-    let (rest, effect) = text.rsplit_once(':')?;
-    let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
-    let value = (!value.is_empty()).then(|| value.to_owned());
-    Some(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
 }
 
 /// The patch that gives `node` the `declared` metadata, or `None` if the Node already has it.

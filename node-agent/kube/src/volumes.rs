@@ -13,10 +13,10 @@ pub mod moves;
 pub mod node;
 pub mod provisioner;
 pub mod rsync;
-mod scheduling;
 mod server;
 pub mod usage;
 
+pub use castrum_kube_api::keys::STORAGE_NODE_LABEL;
 use castrum_kube_api::keys::{NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW};
 use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -25,9 +25,6 @@ use kube::ResourceExt as _;
 pub const PROVISIONER: &str = "castrum.internal/local-volumes";
 /// A volume's name is this prefix and the UID of its first claim.
 pub const NAME_PREFIX: &str = "pvc-";
-
-/// Marks the Nodes that accept new volumes.
-pub const STORAGE_NODE_LABEL: &str = "node-restriction.kubernetes.io/castrum-storage";
 
 /// The directory in which a node bind-mounts each of its volumes.
 const MOUNT_ROOT: &str = "/var/lib/castrum/volumes";

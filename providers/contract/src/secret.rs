@@ -58,12 +58,21 @@ pub enum SecretReader {
     Local(PathBuf),
     /// The values that an earlier command has read, by reference.
     Stored(#[debug(skip)] BTreeMap<String, String>),
+    /// One value that takes precedence over those of another reader.
+    Overriding { reference: SecretRef, value: Secret, others: Box<Self> },
 }
 
 impl SecretReader {
+    #[must_use]
+    pub fn with(self, reference: SecretRef, value: &str) -> Self {
+        Self::Overriding { reference, value: Secret(value.to_owned()), others: self.into() }
+    }
+
     pub fn read(&self, reference: &SecretRef) -> Result<Secret, Failure> {
         match self {
             Self::Local(base_dir) => reference.resolve(base_dir),
+            Self::Overriding { reference: own, value, .. } if own == reference => Ok(value.clone()),
+            Self::Overriding { others, .. } => others.read(reference),
             Self::Stored(values) => {
                 values.get(&reference.to_string()).cloned().map(Secret).ok_or_else(|| {
                     Failure::denied(format!("the last `apply` did not store the secret `{reference}`"))

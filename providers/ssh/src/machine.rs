@@ -21,6 +21,8 @@ pub struct SshOptions {
     pub config: ClientConfig,
     /// The SSH keys to log in with. A machine's `key` in the blueprint replaces the key files among them.
     pub auth: Auth,
+    /// The path of a key that takes the place of the `key` of every host.
+    pub key: Option<String>,
     /// The site's bastion, through which every host is reached.
     pub bastion: Option<Arc<Bastion>>,
     /// The user's home directory, for key paths that start with `~/`.
@@ -46,6 +48,7 @@ impl SshOptions {
         Self {
             config,
             auth,
+            key: None,
             bastion: None,
             home: std::env::home_dir().unwrap_or_default(),
             base_dir: PathBuf::new(),
@@ -57,7 +60,7 @@ impl SshOptions {
 
     /// The SSH connection settings for a host, with jump hosts. The blueprint overrides `~/.ssh/config`.
     pub fn route(&self, machine: &ExistingMachine) -> Result<Route, SshError> {
-        let auth = match &machine.key {
+        let auth = match self.key.as_ref().or(machine.key.as_ref()) {
             None => self.auth.clone(),
             Some(key) => {
                 let path = key

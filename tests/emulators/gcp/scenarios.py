@@ -92,6 +92,9 @@ class Scenarios:
 
         return [describe(body) for body in self.own("instances").values()]
 
+    def test_terminate(self, node):
+        self.compute.remove_instance(self.instance_of(None, node))
+
     def test_untagged(self, tags):
         labeled = {link: body for link, body in self.own().items() if collection_of(link) in LABELED}
         return [link for link, body in labeled.items() if not tags.items() <= body.get("labels", {}).items()]

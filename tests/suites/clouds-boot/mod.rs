@@ -7,3 +7,4 @@ pub(crate) mod harness;
 mod live;
 mod one_server;
 mod site_move;
+mod unattended;

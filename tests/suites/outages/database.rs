@@ -19,7 +19,7 @@ const SCRIPT: &str = r#"
     done"#;
 
 /// Returns once the first row is written.
-pub(super) fn start_writer(world: &TestCluster) {
+pub(crate) fn start_writer(world: &TestCluster) {
     let container = json!({
         "name": "writer",
         "image": world.kubectl_line("get pod db-0 --output=jsonpath={.spec.containers[0].image}"),
@@ -35,7 +35,7 @@ pub(super) fn start_writer(world: &TestCluster) {
 }
 
 /// Also asserts that the database has every row that it acknowledged.
-pub(super) fn stop_writer(world: &TestCluster) -> Requests {
+pub(crate) fn stop_writer(world: &TestCluster) -> Requests {
     let log = world.await_kubectl(&["logs", "writer"], |_| true);
     world.kubectl_line("delete pod writer --now");
     let (acknowledged, failures): (Vec<_>, Vec<_>) =

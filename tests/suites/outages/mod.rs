@@ -3,7 +3,7 @@
 mod alerts;
 pub(crate) mod certificates;
 pub(crate) mod client;
-mod database;
+pub(crate) mod database;
 pub(crate) mod etcd;
 mod health;
 pub(crate) mod output;

@@ -206,7 +206,7 @@ fn existing_host_is_identified_by_its_private_address() {
     listed(&mut cluster, 1, "y");
     cluster.record.pins.pin_sites(&cluster.blueprint, &Observed::default());
     listed(&mut cluster, 1, "y.example.org");
-    let nodes = declared_nodes(&cluster.blueprint, &cluster.record.pins.sites);
+    let nodes = declared_nodes(&cluster.blueprint, &cluster.record);
     assert!(nodes.contains(&name("agents-2")) && !nodes.contains(&name("agents-3")), "{nodes:?}");
     assert_eq!(cluster.desired().undeclared_hosts, BTreeMap::new());
 }

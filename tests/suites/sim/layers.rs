@@ -39,7 +39,9 @@ fn engine_modules_import_only_lower_layers() {
             LAYERS[layer + 1..].iter().map(|higher| format!("crate::{higher}::")).collect();
         if name.starts_with("ops/") {
             forbidden.extend(["crate::ops::", "super::super::"].map(str::to_owned));
-            // Below `ops/NOUN/`, `super` reaches the other operations of that noun.
+        }
+        // In `ops/NOUN/`, `super` reaches the other operations of that noun. One level deeper, it stays within an operation.
+        if name.starts_with("ops/") && name.matches('/').count() <= 2 {
             for sibling in files(path.parent().expect("a directory"), "rs", usize::MAX) {
                 forbidden.push(format!("super::{}", sibling.file_stem().expect("a name").display()));
             }

@@ -46,6 +46,7 @@ mod scale_out;
 mod shellcheck;
 mod small_groups;
 mod suite_runner;
+mod unattended;
 mod upgrade_order;
 mod waits;
 mod wireguard;

@@ -31,7 +31,6 @@ fn rendered_scripts(mut stack: Stack, blueprint: &str) -> BTreeMap<String, Strin
     let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
         defaults_version: Some(1),
-        os_update: None,
         cluster: ClusterId::from_bytes([0; 6]),
         name: blueprint.name.clone(),
         components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),
@@ -52,6 +51,7 @@ fn rendered_scripts(mut stack: Stack, blueprint: &str) -> BTreeMap<String, Strin
         disks: &[],
         instance: None,
         is_load_balanced: true,
+        os_update: None,
     }];
 
     let renderer = Renderer::new(&blueprint, &stack, &inputs).expect("the templates parse");

@@ -28,6 +28,7 @@ metadata:
   labels: {{- include "castrum.labels" . | nindent 4 }}
   annotations:
     checksum/config: {{ include "castrum.checksum" . | quote }}
+    cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
     {{- with (.Values.volume).backupCheck }}
     castrum.internal/backup-check: {{ toJson . }}
     {{- end }}

@@ -37,6 +37,7 @@ impl Validator<'_> {
         self.check_group_site(group);
         self.check_group_name(group);
         self.machines(group);
+        self.autoscale(group);
         self.unsupported_fields(group);
         let at = |key| [Step::Key("groups"), Step::Key(&group.name), Step::Key(key)];
         self.check_unique(&at("zones"), group.zones.iter().map(Some), |zone| (*zone).clone());
@@ -163,6 +164,7 @@ impl Validator<'_> {
             role: group.role?,
             site: self.site(group)?.name.parse().ok()?,
             count: self.count(group)?,
+            autoscale: group.autoscale.valid().map(|autoscale| autoscale.settings),
             architecture: group.architecture,
             os: group.os.clone(),
             image: group.image.clone(),

@@ -1,6 +1,7 @@
 //! The table of blueprint fields, which drives parsing, the JSON schema, `explain` and `fmt`.
 
 mod alerts;
+mod autoscale;
 mod backup;
 mod host;
 mod https;
@@ -360,6 +361,7 @@ static GROUP: Record = Record {
             description: "The number of nodes.",
             example: "3",
         },
+        autoscale::AUTOSCALE_FIELD,
         Field {
             key: "architecture",
             shape: Shape::Choice(&["amd64", "arm64"]),

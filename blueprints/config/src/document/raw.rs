@@ -24,12 +24,13 @@ use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
-    Access, AlertTarget, Alerts, CustomCheck, Https, Limits, PreflightConfig, SourceOverride, StackConfig,
-    StateBackendConfig, WatchPolicy,
+    Access, AlertTarget, Alerts, Autoscale, CustomCheck, Https, Limits, PreflightConfig, SourceOverride,
+    StackConfig, StateBackendConfig,
 };
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
 use crate::software::{Release, ReleaseSource, RepositoryCredentials};
+use crate::watch::{MaintenanceWindow, OnMasters, WatchPolicy};
 
 const DEFAULT_RETENTION: Retention = Retention { last: 3, daily: 7, weekly: 4, monthly: 6 };
 
@@ -78,6 +79,7 @@ pub(crate) struct RawGroup {
     pub(crate) role: Option<Role>,
     pub(crate) site: FieldValue<String>,
     pub(crate) count: FieldValue<u32>,
+    pub(crate) autoscale: FieldValue<RawAutoscale>,
     pub(crate) architecture: Architecture,
     pub(crate) os: Option<String>,
     pub(crate) image: Option<ImageSource>,
@@ -95,6 +97,13 @@ pub(crate) struct RawGroup {
     pub(crate) hooks: Option<Hooks>,
     /// An entry is `Absent` if it has neither an `address` nor a `name`.
     pub(crate) machines: FieldValue<Vec<FieldValue<ListedHost>>>,
+}
+
+/// A group's `autoscale` section as written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RawAutoscale {
+    pub(crate) max: u32,
+    pub(crate) settings: Autoscale,
 }
 
 /// An entry of `software` as written.
@@ -275,18 +284,33 @@ fn read_alerts(alerts: View<'_>) -> Alerts {
 }
 
 fn read_watch(watch: View<'_>) -> WatchPolicy {
-    let defaults = WatchPolicy::default();
+    let on_masters = watch.record("onMasters");
+    let credentials = on_masters.map("credentials", |reference| reference.text().map(str::to_owned));
     WatchPolicy {
-        reboot_after_seconds: watch.read("rebootAfter", seconds).unwrap_or(defaults.reboot_after_seconds),
-        replace_after_seconds: watch.read("replaceAfter", seconds).unwrap_or(defaults.replace_after_seconds),
-        max_replacements_per_day: watch
-            .number("maxReplacementsPerDay")
-            .unwrap_or(defaults.max_replacements_per_day),
-        max_unhealthy_percent: watch
-            .read("maxUnhealthy", percentage)
-            .unwrap_or(defaults.max_unhealthy_percent),
+        reboot_after_seconds: watch.read("rebootAfter", seconds).unwrap_or(0),
+        replace_after_seconds: watch.read("replaceAfter", seconds).unwrap_or(0),
+        max_replacements_per_day: watch.number("maxReplacementsPerDay").unwrap_or(0),
+        max_unhealthy_percent: watch.read("maxUnhealthy", percentage).unwrap_or(0),
         max_backup_age_seconds: watch.record("restoreVolumes").read("maxBackupAge", age_seconds),
+        os_updates: read_window(watch.record("osUpdates")),
+        on_masters: on_masters.node.map(|_| OnMasters { credentials }),
     }
+}
+
+fn read_window(window: View<'_>) -> Option<MaintenanceWindow> {
+    Some(MaintenanceWindow {
+        schedule: window.owned("schedule")?,
+        duration_seconds: window.read("duration", seconds)?,
+    })
+}
+
+fn read_autoscale(autoscale: View<'_>) -> Option<RawAutoscale> {
+    let settings = Autoscale {
+        min: autoscale.number("min")?,
+        remove_after_seconds: autoscale.read("removeAfter", seconds)?,
+        moves_volumes: autoscale.is_true("moveVolumes"),
+    };
+    Some(RawAutoscale { max: autoscale.number("max")?, settings })
 }
 
 fn read_https(https: View<'_>) -> Option<Https> {
@@ -405,12 +429,17 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         Some(_) => FieldValue::Invalid,
     };
     let disks = group.views("disks", group.list("disks")).into_iter();
+    let autoscale = match group.node("autoscale") {
+        None => FieldValue::Absent,
+        Some(_) => read_autoscale(group.record("autoscale")).map_or(FieldValue::Invalid, FieldValue::Valid),
+    };
 
     RawGroup {
         name,
         role: group.read("role", |text| text.parse().ok()),
         site: group.optional("site", |text| Some(text.to_owned())),
         count: group.optional("count", number),
+        autoscale,
         architecture: group.read("architecture", Architecture::named).unwrap_or_default(),
         os: group.owned("os"),
         image: read_image(group.record("image")),

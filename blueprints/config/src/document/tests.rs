@@ -192,6 +192,7 @@ sites:
 groups:
   masters: { role: master, count: 3, site: here }
   workers: { role: agent, site: here, disks: [{ size: 1GiB, mount: /a }] }
+  spare: { site: here, role: agent, autoscale: { max: 4 } }
   old: { role: agent, site: rack, machines: [{ address: h }] }
   bare: { role: agent, site: there, machines: [{ name: u1 }], image: { path: g.raw, sha256: dddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddd } }
 stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
@@ -280,6 +281,10 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("groups.NAME.role", workers, "role: public-agent, site: here"),
         ("groups.NAME.site", workers, "role: agent, site: there"),
         ("groups.NAME.count", "count: 3", "count: 5"),
+        ("groups.NAME.autoscale.min", "max: 4", "max: 4, min: 1"),
+        ("groups.NAME.autoscale.max", "max: 4", "max: 5"),
+        ("groups.NAME.autoscale.removeAfter", "max: 4", "max: 4, removeAfter: 1m"),
+        ("groups.NAME.autoscale.moveVolumes", "max: 4", "max: 4, moveVolumes: true"),
         ("groups.NAME.architecture", "count: 3", "count: 3, architecture: arm64"),
         ("groups.NAME.os", "count: 3", "count: 3, os: debian-12"),
         ("groups.NAME.image.url", "path: g.raw", "url: \"https://h/g.raw\""),
@@ -428,6 +433,18 @@ backup: { to: s3://safe, keep: { last: 9 } }
             "watch.restoreVolumes.maxBackupAge",
             "groups:",
             "watch: { restoreVolumes: { maxBackupAge: 2d } }\ngroups:",
+        ),
+        ("watch.osUpdates.schedule", "groups:", "watch: { osUpdates: { schedule: '@daily' } }\ngroups:"),
+        (
+            "watch.osUpdates.duration",
+            "groups:",
+            "watch: { osUpdates: { schedule: '@daily', duration: 1h } }\ngroups:",
+        ),
+        (
+            "watch.onMasters.credentials",
+            base,
+            "{ apiVersion: castrum/v1, name: a, sites: { a: { provider: aws } }, groups: { a: { role: master } }, \
+             state: { url: 's3://b/p' }, watch: { onMasters: { credentials: { A: 'env:A' } } } }",
         ),
     ];
     for (path, from, to) in changes {

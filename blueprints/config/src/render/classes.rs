@@ -96,6 +96,7 @@ struct Class {
     disks: Vec<Disk>,
     has_provider_id: bool,
     is_load_balanced: bool,
+    os_update: Option<u32>,
     components: BTreeMap<ComponentName, Sharing>,
 }
 
@@ -112,6 +113,7 @@ impl Class {
             disks: node.disks.to_vec(),
             has_provider_id: !node.provider_id().is_empty(),
             is_load_balanced: node.is_load_balanced,
+            os_update: node.os_update,
             components: BTreeMap::new(),
         }
     }
@@ -133,6 +135,7 @@ impl Class {
             schedulable,
             disks,
             is_load_balanced,
+            os_update,
         } = *node;
 
         self.kind == node.kind()
@@ -145,6 +148,7 @@ impl Class {
             && self.disks == disks
             && self.has_provider_id != node.provider_id().is_empty()
             && self.is_load_balanced == is_load_balanced
+            && self.os_update == os_update
     }
 }
 

@@ -14,6 +14,7 @@ use crate::lock::{AppliedConfig, AppliedConfigs, Attribute};
 
 const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
 const LIVE_FILE: &str = "the file is replaced at once, without a restart";
+const OS_UPDATE: &str = "the node installs its distribution's updates, and reboots if they need it";
 const KEYS: &str = "the process reads the node's certificates and keys, which change";
 const UNRECORDED: &str = "the state does not record the applied configuration";
 
@@ -83,6 +84,10 @@ impl ComponentComparison<'_> {
         if applied.is_empty() && differing > 0 {
             return vec![self.unrecorded()];
         }
+        if deployment.updating_os > 0 {
+            let update = Difference::new(Attribute::OperatingSystem, self.process_impact(), OS_UPDATE);
+            worst.insert(Attribute::OperatingSystem, update);
+        }
         let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.outside_difference());
         let keys = (deployment.rekeyed > 0 && !worst.contains_key(&Attribute::Credentials))
             .then(|| Difference::new(Attribute::Credentials, self.process_impact(), KEYS));
@@ -107,7 +112,7 @@ impl ComponentComparison<'_> {
 
         if before.os_update != self.desired.os_update {
             let reason = if before.os_update < self.desired.os_update {
-                "the node installs its distribution's updates, and reboots if they need it"
+                OS_UPDATE
             } else {
                 "the OS update is cancelled; packages that it installed stay"
             };

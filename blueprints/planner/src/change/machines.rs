@@ -82,7 +82,8 @@ impl MachineDiff {
                 diff.differing.extend(comparison.ordinals().filter(differs).map(name));
             }
 
-            let nodes: BTreeSet<NodeName> = comparison.ordinals().map(name).collect();
+            let mut nodes: BTreeSet<NodeName> = comparison.ordinals().map(name).collect();
+            nodes.retain(|node| !record.state.scaling().omits(group, node));
             diff.former_roles.extend(nodes.iter().filter_map(|node| Some((node.clone(), role?))));
             diff.changes.push(MachineChange { group: group.clone(), nodes, class, differences });
         }

@@ -231,6 +231,9 @@ impl<'a> Infrastructure<'a> {
         let underlay = self.underlay_sources(groups);
 
         allow(SSH.into(), &[TrafficSource::Admin]);
+        if self.blueprint.watch.on_masters.is_some() {
+            allow(SSH.into(), &masters);
+        }
         allow(AGENT.into(), &underlay);
         for group in groups {
             match group.role {

@@ -44,6 +44,7 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
             named_instance: desired.undeclared_hosts.get(&machine).and_then(named_instance),
             machine,
             user_data: true,
+            os_update: desired.state.os_updates().number_of(name, desired.os_update),
             ..declared?.clone()
         };
 

@@ -9,8 +9,8 @@ use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{GroupName, NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, InventoryHost, ListedHost};
 
-use super::LockedSite;
 use super::moves::{highest_ordinal_elsewhere, ordinal_offset};
+use super::{ClusterRecord, LockedSite};
 
 type PinnedSites = BTreeMap<SiteName, LockedSite>;
 
@@ -68,12 +68,15 @@ pub(crate) fn highest_ordinal(pinned: &PinnedSites, group: &GroupName) -> u32 {
 }
 
 /// The nodes that a blueprint declares.
-pub fn declared_nodes(blueprint: &Blueprint, pinned: &PinnedSites) -> Vec<NodeName> {
-    let groups = blueprint.groups.iter();
-    let numbers = groups.flat_map(|(name, group)| {
-        node_ordinals(pinned, name, group).into_iter().map(move |(number, _)| NodeName::of(name, number))
-    });
-    numbers.collect()
+pub fn declared_nodes(blueprint: &Blueprint, record: &ClusterRecord) -> Vec<NodeName> {
+    let nodes_of = |(name, group)| {
+        if let Some(nodes) = record.scaled_nodes(name, group) {
+            return Vec::from_iter(nodes);
+        }
+        let ordinals = node_ordinals(&record.pins.sites, name, group).into_iter();
+        ordinals.map(|(ordinal, _)| NodeName::of(name, ordinal)).collect()
+    };
+    blueprint.groups.iter().flat_map(nodes_of).collect()
 }
 
 /// The hosts that the blueprint declares in a site, by resource path.

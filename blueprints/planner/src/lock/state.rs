@@ -10,7 +10,8 @@ use castrum_model::wireguard::PeerList;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AppliedConfig, AppliedConfigs, IrreversibleChanges, LastApply, MachineConfigs, NodeLifecycle, RepairLog,
+    AppliedConfig, AppliedConfigs, IrreversibleChanges, LastApply, MachineConfigs, NodeLifecycle,
+    OsUpdateLog, RepairLog, ScalingLog,
 };
 use crate::diff::Fields;
 
@@ -54,6 +55,10 @@ pub struct ClusterState {
     last_apply: Option<Box<LastApply>>,
     #[serde(skip_serializing_if = "RepairLog::is_empty")]
     repairs: Box<RepairLog>,
+    #[serde(skip_serializing_if = "ScalingLog::is_empty")]
+    scaling: Box<ScalingLog>,
+    #[serde(skip_serializing_if = "OsUpdateLog::is_empty")]
+    os_updates: Box<OsUpdateLog>,
 }
 
 /// A restore in progress. Recording the snapshot gives every master the same one, even after an interruption.
@@ -162,6 +167,8 @@ pub enum StateChange {
     /// Records the start or the progress of a person's change.
     SetLastApply(LastApply),
     SetRepairs(RepairLog),
+    SetScaling(ScalingLog),
+    SetOsUpdates(OsUpdateLog),
     /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
@@ -247,6 +254,14 @@ impl ClusterState {
 
     pub fn repairs(&self) -> &RepairLog {
         &self.repairs
+    }
+
+    pub fn scaling(&self) -> &ScalingLog {
+        &self.scaling
+    }
+
+    pub fn os_updates(&self) -> &OsUpdateLog {
+        &self.os_updates
     }
 
     /// Whether the machine of `node` is marked for replacement.
@@ -388,6 +403,8 @@ impl ClusterState {
             }
             StateChange::SetLastApply(last) => self.last_apply = Some(last.into()),
             StateChange::SetRepairs(log) => *self.repairs = log,
+            StateChange::SetScaling(log) => *self.scaling = log,
+            StateChange::SetOsUpdates(log) => *self.os_updates = log,
             StateChange::Reset => *self = Self::default(),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::WatchPolicy;
+use castrum_config::watch::WatchPolicy;
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +126,15 @@ mod tests {
         Timestamp(number * 60_000)
     }
 
+    fn policy() -> WatchPolicy {
+        WatchPolicy {
+            reboot_after_seconds: 300,
+            replace_after_seconds: 600,
+            max_replacements_per_day: 2,
+            ..WatchPolicy::default()
+        }
+    }
+
     fn node() -> NodeName {
         "agents-1".parse().unwrap()
     }
@@ -138,7 +147,7 @@ mod tests {
     #[test]
     fn replacement_waits_for_the_reboot_however_long_the_node_was_down() {
         let mut log = RepairLog::default();
-        let due = |log: &RepairLog, at| log.due_step(&node(), &WatchPolicy::default(), minute(at));
+        let due = |log: &RepairLog, at| log.due_step(&node(), &policy(), minute(at));
         log.observe(down(Some("a"), 0), minute(1));
         assert_eq!(
             [5, 6, 600].map(|at| due(&log, at)),
@@ -158,11 +167,10 @@ mod tests {
 
     #[test]
     fn budget_pays_once_for_each_machine_and_returns_after_a_day() {
-        let policy = WatchPolicy { max_replacements_per_day: 2, ..WatchPolicy::default() };
         let mut log = RepairLog::default();
         let mut replace = |incarnation, at| {
             log.observe(down(incarnation, 0), minute(at));
-            log.spend_budget(&[node()], &policy, minute(at))
+            log.spend_budget(&[node()], &policy(), minute(at))
         };
 
         assert!(replace(Some("a"), 1));

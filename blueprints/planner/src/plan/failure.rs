@@ -147,6 +147,8 @@ pub enum FailureReason {
     UnreachableAfterChange,
     #[error("{node} is not {want} yet: {last_seen}")]
     AvailabilityTimeout { node: NodeName, want: Availability, last_seen: String },
+    #[error("{workloads} of its workloads did not stop within `timeouts.drain`, so it is not removed")]
+    DrainTimeout { workloads: u32 },
 
     // Keys.
     #[error("the node has not applied the new keys: {last_seen}")]

@@ -17,7 +17,9 @@ use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
 use crate::infra::removal::{is_registering_nodes, remove, was_master};
 use crate::observed::{DecommissionStage, Observed};
-use crate::plan::{Action, Condition, NodeList, StepId, StepReason, Subject, WaitReason};
+use crate::plan::{
+    Action, Condition, FailureArea, FailureReason, NodeList, StepId, StepReason, Subject, WaitReason,
+};
 use crate::safety::progress::ProgressAnalysis;
 
 /// A node that is being decommissioned.
@@ -147,6 +149,18 @@ pub(super) fn has_left(draft: &Draft<'_>, node: &str) -> bool {
 pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepReason) {
     let (stage, reason) = match draft.observed.decommissioning.get(&node) {
         None => (DecommissionStep::Cordon, reason),
+        // Only a person may override a disruption budget.
+        Some(&DecommissionStage::DrainTimedOut(workloads))
+            if draft.desired.state.scaling().is_leaving(&node) =>
+        {
+            let reason = FailureReason::DrainTimeout { workloads };
+            return draft.add_failure(
+                Subject::Node { node },
+                reason,
+                draft.observed.taken_at,
+                FailureArea::Platform,
+            );
+        }
         Some(DecommissionStage::DrainTimedOut(workload)) => {
             (DecommissionStep::Force, StepReason::DrainTimeout { workload: *workload })
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use castrum_config::document::duration;
+use castrum_model::names::NodeName;
 use clap::Args;
 
 /// The options for running unattended.
@@ -20,6 +21,9 @@ pub struct Watch {
     /// With `--state`: the blueprint's `state.region`
     #[arg(long, value_name = "NAME", requires = "state")]
     pub region: Option<String>,
+    /// The master on which the command runs. `watch.onMasters` passes this
+    #[arg(long, value_name = "NODE", requires = "state", hide = true)]
+    pub on_master: Option<NodeName>,
     /// Options of Castrum 0.1.0, which the blueprint's sections `watch`, `backup` and `alerts` replace
     #[arg(
         long = "replace-after",

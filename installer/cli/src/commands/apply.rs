@@ -70,7 +70,7 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
 
         // Before a commit, this finishes the first stage and verifies that the cluster is healthy.
         if !(terminal.dry_run && is_commit_due()?) {
-            let result = ops::apply(&context, &terminal, options.clone()).await?;
+            let result = Box::pin(ops::apply(&context, &terminal, options.clone())).await?;
             if result.run.failure.is_some() || !is_commit_due()? {
                 return Ok(summarize(context.platform(), &result, global));
             }

@@ -35,7 +35,7 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     };
 
     match args {
-        Node::List(filter) => super::inspect::get(ListKind::Nodes, filter, global).await,
+        Node::List(filter) => Box::pin(super::inspect::get(ListKind::Nodes, filter, global)).await,
         Node::Ssh { node, command, .. } => ssh(&load_quietly(global)?, node, command).await,
         Node::Logs { node, component, follow, lines, .. } => {
             logs(node, component.as_deref(), *lines, *follow, global).await

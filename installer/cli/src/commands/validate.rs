@@ -64,7 +64,8 @@ impl ValidationReport {
 fn node_summary(blueprint: &Blueprint) -> String {
     let nodes = |role: Role, noun| {
         let groups = blueprint.groups.values().filter(|group| group.role == role);
-        counted(groups.map(|group| group.count as usize).sum(), noun)
+        let limit = if groups.clone().any(|group| group.autoscale.is_some()) { "up to " } else { "" };
+        format!("{limit}{}", counted(groups.map(|group| group.count as usize).sum(), noun))
     };
     let masters = nodes(Role::Master, "master");
     let agents = nodes(Role::Agent, "agent");

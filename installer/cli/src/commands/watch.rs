@@ -1,6 +1,7 @@
 //! `watch`: runs passes until a signal arrives, and reports their actions and alerts.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
@@ -33,6 +34,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         Some(url) => StateLocation::in_bucket(url, args.endpoint.clone(), args.region.clone(), &global.file)?,
         None => StateLocation::of_blueprint(&global.file, &global.inputs)?,
     };
+    let location = location.on_master(args.on_master.clone());
     location.record()?;
 
     // Signals, pauses and alerts use real time, even if the passes use a simulation's virtual time.
@@ -48,8 +50,12 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         // loaded, the earlier ones still lead to Alertmanager.
         let pass = location.load().and_then(|loaded| {
             let context = context.insert(loaded);
+            report_readiness(args, "ok");
             Ok(run_on(ops::runtime_for_loaded(&context.blueprint)?, watch.pass(context, &frontend)))
         });
+        if let (Err(error), None) = (&pass, &context) {
+            report_readiness(args, &error.summary());
+        }
         reporter.report(&pass.unwrap_or_else(|error| failed_check(&error)));
 
         if let Some(context) = &context {
@@ -57,9 +63,28 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
             let sent = run_on(ops::runtime_for_provider(None)?, Box::pin(send));
             reporter.record_delivery(&sent);
         }
-        runtime.block_on(async { drop(tokio::time::timeout(args.interval, frontend.cancel.wait()).await) });
+
+        let pause = async {
+            match &context {
+                Some(context) => watch.await_unschedulable_pod(context).await,
+                None => std::future::pending().await,
+            }
+        };
+        runtime.block_on(async {
+            tokio::select! {
+                _ = tokio::time::timeout(args.interval, pause) => {}
+                () = frontend.cancel.wait() => {}
+            }
+        });
     }
     Ok(exit::SUCCESS)
+}
+
+/// On a master, writes the file that the component's health check reads. That check reports a missing file.
+fn report_readiness(args: &args::Watch, status: &str) {
+    if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| args.on_master.is_some()) {
+        let _ = ops::write_file(&Path::new(&directory).join("status"), status.as_bytes(), 0o600);
+    }
 }
 
 fn failed_check(error: &Error) -> WatchPass {

@@ -312,7 +312,8 @@ async fn api_hosts(context: &Context, record: &ClusterRecord) -> Result<Vec<Stri
         observed.resources.get(path).filter(|_| serves_api)?.address.clone()
     });
     let balancers: Vec<String> = balancers.collect();
-    if !balancers.is_empty() {
+    // A load balancer admits only the administrators' addresses.
+    if !balancers.is_empty() && desired.local_master.is_none() {
         return Ok(balancers);
     }
 

@@ -39,9 +39,8 @@ pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, E
     if context.environment().has_machines() {
         return Ok(Box::new(Box::pin(kubernetes(context)).await?));
     }
-    let nodes = declared_nodes(&context.blueprint, &context.existing_record()?.pins.sites)
-        .into_iter()
-        .filter_map(|node| {
+    let nodes =
+        declared_nodes(&context.blueprint, &context.existing_record()?).into_iter().filter_map(|node| {
             let group = context.blueprint.groups.get(node.as_str().rsplit_once('-')?.0)?;
             let disk = if group.disks.is_empty() { Disk::Root } else { Disk::Data };
             group.is_schedulable().then_some((node, disk))

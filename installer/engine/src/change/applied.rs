@@ -1,6 +1,6 @@
 //! Records the inputs and the progress of a person's change, so that `watch` guards its result, but never continues it.
 
-use castrum_config::blueprint::WatchPolicy;
+use castrum_config::watch::WatchPolicy;
 use castrum_model::names::Digest;
 use castrum_planner::lock::{ClusterRecord, LastApply, Pins, SoftwarePins, StateChange};
 use castrum_state::store::Project;
@@ -26,9 +26,7 @@ pub(super) fn begin_apply(
 
     // The policy takes effect now, also if the run fails.
     let mut values = record.state.applied_infrastructure().clone();
-    values
-        .entry(WATCH_SECTION.to_owned())
-        .and_modify(|policy| *policy = policy_values(&context.blueprint.watch));
+    values.entry(WATCH_SECTION.to_owned()).and_modify(|policy| *policy = policy_values(&context.blueprint));
     record.state.apply(StateChange::SetAppliedInfrastructure(values));
 
     let platform = platform_digest(context, &record.pins);

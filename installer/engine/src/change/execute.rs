@@ -367,6 +367,9 @@ async fn start(
     let masters = preview.masters(Some(&record))?;
     record.state.apply(StateChange::BeginInstallation);
     record.state.apply(StateChange::SetMasters(masters));
+    if !intent.goal.is_unattended() {
+        record.state.apply(StateChange::SetScaling(record.scaling_for(&context.blueprint)));
+    }
     record.pins.variables = overridden_variables(&context.document, &record.pins);
     record.pins.pin_sites(&context.blueprint, &preview.observed);
     // A keyring needs a recorded cluster ID. An existing cluster's record stays as it is until all downloads have succeeded.

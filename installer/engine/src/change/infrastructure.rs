@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::{Blueprint, NodeKind, WatchPolicy};
+use castrum_config::blueprint::{Blueprint, NodeKind};
 use castrum_config::document::Document;
 use castrum_config::host::HostFile;
 use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
@@ -27,7 +27,7 @@ pub(super) fn declared_values(
     desired: &Desired,
 ) -> BTreeMap<String, Fields> {
     let mut all = BTreeMap::from([(SECTION.to_owned(), section_values(blueprint))]);
-    all.insert(WATCH_SECTION.to_owned(), policy_values(&blueprint.watch));
+    all.insert(WATCH_SECTION.to_owned(), policy_values(blueprint));
     for (name, site) in &blueprint.sites {
         all.insert(format!("site {name}"), fields(&json!({ "settings": site.settings })));
     }
@@ -60,15 +60,36 @@ pub(super) fn declared_values(
     all
 }
 
-pub(super) fn policy_values(policy: &WatchPolicy) -> Fields {
+/// Everything that `watch` may do without a person.
+pub(super) fn policy_values(blueprint: &Blueprint) -> Fields {
+    let policy = &blueprint.watch;
     let duration = |seconds: u64| format!("{:#}", jiff::SignedDuration::from_secs(seconds.cast_signed()));
-    fields(&json!({
+    let scaled = blueprint.groups.iter().filter_map(|(name, group)| {
+        let autoscale = group.autoscale?;
+        let values = json!({
+            "min": autoscale.min,
+            "max": group.count,
+            "removeAfter": duration(autoscale.remove_after_seconds.into()),
+            "moveVolumes": autoscale.moves_volumes,
+        });
+        Some((name, values))
+    });
+
+    let mut values = fields(&json!({
         "rebootAfter": duration(policy.reboot_after_seconds.into()),
         "replaceAfter": duration(policy.replace_after_seconds.into()),
         "maxReplacementsPerDay": policy.max_replacements_per_day,
         "maxUnhealthy": format!("{}%", policy.max_unhealthy_percent),
         "restoreVolumes": { "maxBackupAge": policy.max_backup_age_seconds.map(duration) },
-    }))
+    }));
+    if let Some(window) = &policy.os_updates {
+        let length = duration(window.duration_seconds.into());
+        values.extend(fields(&json!({ "osUpdates": { "schedule": window.schedule, "duration": length } })));
+    }
+    for (name, autoscale) in scaled {
+        values.extend(fields(&json!({ "autoscale": { name.as_str(): autoscale } })));
+    }
+    values
 }
 
 /// Such as `443/tcp from anywhere to public-agent nodes`.
@@ -110,7 +131,7 @@ pub(super) fn changed_values(
 
 /// The part of [`changed_values`] that a run changes without any step.
 pub(super) fn changed_policy(blueprint: &Blueprint, desired: &Desired) -> Vec<ObjectChange> {
-    differences([(WATCH_SECTION.to_owned(), policy_values(&blueprint.watch))].into(), desired)
+    differences([(WATCH_SECTION.to_owned(), policy_values(blueprint))].into(), desired)
 }
 
 fn differences(declared: BTreeMap<String, Fields>, desired: &Desired) -> Vec<ObjectChange> {

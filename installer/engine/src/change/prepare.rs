@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_config::firewall;
+use castrum_config::{firewall, watch};
 use castrum_model::names::SiteName;
 use castrum_planner::change::update_replacement_marks;
 use castrum_planner::desired::Desired;
@@ -107,6 +107,7 @@ pub(crate) async fn prepare<'a>(
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
     if intent.goal.requires_health() {
         report.notes.extend(new_terms(context, &preview));
+        report.notes.extend(masters_access(context, &preview.desired));
         report.notes.extend(newly_closed_ports(context, &preview.desired, record.as_ref()));
         report.notes.extend(wireguard::plan_notes(&preview.desired));
     }
@@ -159,6 +160,24 @@ pub(super) fn new_terms(context: &Context, preview: &Preview) -> Option<String> 
 
     let is_new = !servers.any(|server| *server == https.server);
     is_new.then(|| format!("with `https`, {} accepts {}", https.email, https.terms()))
+}
+
+/// Says what the masters gain with `watch.onMasters`, and what they still know without it.
+pub(super) fn masters_access(context: &Context, desired: &Desired) -> Option<String> {
+    let is_applied =
+        context.stack.kubernetes && desired.state.applied_components().contains_key(watch::COMPONENT);
+    let note = match (context.blueprint.watch.on_masters.is_some(), is_applied) {
+        (true, false) => {
+            "with `watch.onMasters`, every administrator of the cluster, and root on a master, then holds the keyring and the \
+             providers' credentials"
+        }
+        (false, true) => {
+            "the masters have known the keyring and the credentials of `watch.onMasters`; revoke those, and run \
+             `castrum keys reseal` and `castrum keys rotate`"
+        }
+        _ => return None,
+    };
+    Some(note.to_owned())
 }
 
 /// Names the closed ports until an `apply` has added the firewall, and after that the sources that lose their access.

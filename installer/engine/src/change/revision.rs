@@ -26,7 +26,7 @@ use super::administrators::{self, AdministratorChange};
 use super::emulation::{review_minor_upgrade, select_emulation};
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
-use super::prepare::{new_terms, newly_closed_ports};
+use super::prepare::{masters_access, new_terms, newly_closed_ports};
 use super::report::PlanReport;
 use super::safeguards::refuse_fixed_settings;
 use crate::access::preview::{Preview, preview_with};
@@ -143,6 +143,7 @@ impl AssumedCluster {
         let mut record = platform.record_with_placeholders(Some(record));
         let components = platform.component_configs(&record);
         record.state.apply(StateChange::BeginInstallation);
+        record.state.apply(StateChange::SetScaling(record.scaling_for(blueprint)));
         record.state.apply(StateChange::SetApiOpen(is_api_open(blueprint, stack, &record.state)));
         begin_rollout(&mut record.state, components.clone(), &DeployedVersions::default());
 
@@ -214,6 +215,7 @@ async fn plan(
     preview.masters(existing)?;
     let mut report = preview.plan(platform, &context.document, existing)?;
     report.notes.extend(new_terms(context, &preview));
+    report.notes.extend(masters_access(context, &preview.desired));
     report.notes.extend(newly_closed_ports(context, &preview.desired, existing));
     report.notes.extend(castrum_planner::wireguard::plan_notes(&preview.desired));
 

@@ -98,7 +98,7 @@ pub(super) fn placement_query(
 }
 
 /// Has the labels that the kubelet and the component `node-metadata` will set.
-fn planned_node(name: &NodeName, node: &DesiredNode) -> PlannedNode {
+pub(crate) fn planned_node(name: &NodeName, node: &DesiredNode) -> PlannedNode {
     let standard = [
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", node.architecture.as_str()),

@@ -11,7 +11,7 @@ use castrum_config::document::{self, Findings, Variable, VariableInputs};
 use castrum_config::software::SecretSource;
 use castrum_config::stack::{StackFiles, custom_check_file};
 use castrum_model::diagnostic::quote;
-use castrum_model::names::{ClusterId, ReleaseName};
+use castrum_model::names::{ClusterId, NodeName, ReleaseName};
 use castrum_planner::lock::{ClusterRecord, Pins};
 use castrum_provider::{SecretReader, SecretRef};
 use castrum_software::chart::{AddOn, Chart, Files};
@@ -28,6 +28,7 @@ use super::values_files::decrypt_with;
 use super::variables::composed_document;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::read_blueprint;
+use crate::fleet::Bastions;
 
 pub(crate) const CASTRUM_VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -38,6 +39,8 @@ type ReleasePlaintexts = BTreeMap<ReleaseName, BTreeMap<String, Value>>;
 pub(crate) struct Applied {
     pub(crate) number: u64,
     pub(super) plaintexts: ReleasePlaintexts,
+    /// The master on which the command runs.
+    pub(super) local_master: Option<NodeName>,
 }
 
 #[serde_as]
@@ -134,6 +137,7 @@ pub struct StateLocation {
     /// The file need not exist. The work directory and the relative paths of the providers' credentials are beside it.
     blueprint: PathBuf,
     bucket: Option<StateBackendConfig>,
+    local_master: Option<NodeName>,
 }
 
 impl StateLocation {
@@ -151,6 +155,7 @@ impl StateLocation {
         Ok(Self {
             blueprint: blueprint.to_owned(),
             bucket: Some(StateBackendConfig { endpoint, region, ..bucket }),
+            local_master: None,
         })
     }
 
@@ -164,7 +169,13 @@ impl StateLocation {
         } else {
             check(&document).map_err(Error::invalid)?.blueprint.state
         };
-        Ok(Self { blueprint: path.to_owned(), bucket })
+        Ok(Self { blueprint: path.to_owned(), bucket, local_master: None })
+    }
+
+    /// Names the master on which the command runs.
+    #[must_use]
+    pub fn on_master(self, local_master: Option<NodeName>) -> Self {
+        Self { local_master, ..self }
     }
 
     fn project(&self, lease_seconds: Option<u32>) -> Result<Project, Error> {
@@ -219,10 +230,10 @@ impl StateLocation {
             findings: Findings { list: Vec::new(), ..document.findings() },
             document,
             inputs: VariableInputs::default(),
-            bastions: OnceLock::new(),
+            bastions: if self.local_master.is_some() { Bastions::new().into() } else { OnceLock::new() },
             is_observer: false,
             is_checkout: false,
-            applied: Some(Applied { number, plaintexts }),
+            applied: Some(Applied { number, plaintexts, local_master: self.local_master.clone() }),
         })
     }
 }

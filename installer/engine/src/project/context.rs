@@ -329,8 +329,14 @@ impl Context {
 
     pub(crate) fn desired(&self, record: &ClusterRecord, sites: &Sites) -> Result<Desired, Error> {
         refuse_omitted_variables(&self.document, &record.pins)?;
-        resolve(&self.blueprint, &self.stack, record, &sites.capabilities())
-            .with_class(ErrorClass::InvalidBlueprint)
+        let desired = resolve(&self.blueprint, &self.stack, record, &sites.capabilities())
+            .with_class(ErrorClass::InvalidBlueprint)?;
+        Ok(Desired { local_master: self.local_master().cloned(), ..desired })
+    }
+
+    /// The master on which the command runs.
+    pub(crate) fn local_master(&self) -> Option<&NodeName> {
+        self.applied.as_ref()?.local_master.as_ref()
     }
 
     /// Opens the keyring, which must exist.

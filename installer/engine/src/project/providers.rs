@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use castrum_config::hints;
+use castrum_config::watch::SSH_KEY_VARIABLE;
 use castrum_model::diagnostic::did_you_mean;
 use castrum_provider::conformance::ProviderInstance;
 use castrum_provider::{
@@ -109,5 +110,6 @@ pub(crate) async fn open(
 
 /// The user's SSH configuration and identities, for the blueprint in `base_dir`.
 pub(crate) fn ssh_options(base_dir: PathBuf) -> Result<SshOptions, Error> {
-    SshOptions::from_environment(base_dir).with_class(ErrorClass::Other)
+    let options = SshOptions::from_environment(base_dir).with_class(ErrorClass::Other)?;
+    Ok(SshOptions { key: std::env::var(SSH_KEY_VARIABLE).ok(), ..options })
 }

@@ -19,7 +19,11 @@ pub fn reach(
         Some(ResourceSpec::Machine(spec)) if node.machine.site == node.next_site => spec.existing.clone(),
         _ => desired.undeclared_hosts.get(&node.machine).and_then(ListedHost::ssh).cloned(),
     };
-    machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)
+    let mut endpoint = machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)?;
+    if desired.local_master.is_some() {
+        endpoint.address = endpoint.peer.address;
+    }
+    Some(endpoint)
 }
 
 /// The endpoint of the node `name` on the machine `resource`. `None` until the machine has an address.

@@ -114,7 +114,7 @@ impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
             ["/persistentvolumeclaims", "/secrets"].iter().any(|kind| self.resource_url().ends_with(kind));
 
         let mut objects = Vec::new();
-        for item in read_pages(&client, &collection, params, K::metadata_api()).await? {
+        let mut accept = |item: Value| {
             let is_namespaced = item["metadata"]["namespace"].is_string();
             match decode(item) {
                 Ok(object) => objects.push(object),
@@ -122,7 +122,9 @@ impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
                 // A volume or a Node must never seem to be gone.
                 Err(error) => return Err(error),
             }
-        }
+            Ok(())
+        };
+        read_pages(&client, &collection, params, K::metadata_api(), &mut accept).await?;
         Ok(objects)
     }
 
@@ -160,7 +162,12 @@ pub async fn list_json(
     params: ListParams,
 ) -> Result<Vec<Value>, Error> {
     let collection = Request::new(DynamicObject::url_path(resource, None));
-    let mut objects = read_pages(client, &collection, params, false).await?;
+    let mut objects = Vec::new();
+    let mut accept = |item| {
+        objects.push(item);
+        Ok(())
+    };
+    read_pages(client, &collection, params, false, &mut accept).await?;
 
     // The items of a list have no kind.
     for object in objects.iter_mut().filter_map(Value::as_object_mut) {
@@ -179,26 +186,27 @@ pub(super) fn escape(name: &str) -> String {
     form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>().replace('+', "%20")
 }
 
+/// Passes on each item as it arrives, because its JSON takes several times the memory of its type.
 async fn read_pages(
     client: &Client,
     collection: &Request,
     mut params: ListParams,
     only_metadata: bool,
-) -> Result<Vec<Value>, Error> {
+    accept: &mut dyn FnMut(Value) -> Result<(), Error>,
+) -> Result<(), Error> {
     let list = if only_metadata { Request::list_metadata } else { Request::list };
     params.limit = Some(PAGE_SIZE);
 
-    let mut items = Vec::new();
     while let Some(mut page) = send(client, list(collection, &params)).await? {
-        if let Some(Value::Array(more)) = page.get_mut("items") {
-            items.append(more);
+        if let Some(Value::Array(items)) = page.get_mut("items") {
+            items.drain(..).try_for_each(&mut *accept)?;
         }
         match page["metadata"]["continue"].as_str() {
             None | Some("") => break,
             Some(token) => params.continue_token = Some(token.to_owned()),
         }
     }
-    Ok(items)
+    Ok(())
 }
 
 /// Returns `None` for the status 404.

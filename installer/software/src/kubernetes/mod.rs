@@ -1,6 +1,7 @@
 //! Installs releases on Kubernetes with Helm.
 
 mod adoption;
+pub mod autoscaling;
 pub mod backups;
 pub mod browse;
 pub mod claim_access;

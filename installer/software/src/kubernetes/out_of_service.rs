@@ -1,6 +1,7 @@
 //! Sets the taint for a [non-graceful shutdown](https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/).
 
 use castrum_kube_api::keys::{NODE_LABEL, OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
+use castrum_kube_api::scheduling::is_node_ready;
 use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use kube::Client;
@@ -15,7 +16,7 @@ pub async fn taint_unless_ready(client: &Client, name: &NodeName) -> Result<bool
     let Some(node) = api.list_labeled(&format!("{NODE_LABEL}={name}")).await?.pop() else { return Ok(false) };
 
     let mut taints = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
-    if is_ready(&node) || taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT) {
+    if is_node_ready(&node) || taints.iter().any(|taint| taint.key == OUT_OF_SERVICE_TAINT) {
         return Ok(false);
     }
 
@@ -29,9 +30,4 @@ pub async fn taint_unless_ready(client: &Client, name: &NodeName) -> Result<bool
     let metadata = json!({ "resourceVersion": node.metadata.resource_version });
     api.merge(node.name(), &json!({ "metadata": metadata, "spec": { "taints": taints } })).await?;
     Ok(true)
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

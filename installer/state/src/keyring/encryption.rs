@@ -198,8 +198,18 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
         let altered = || KeyringError::Altered { path: path.clone() };
         let wrapped = stanza_args(&header, IDENTITY_TAG);
 
-        let (mut keys, mismatch) = if let Some(listed) = stanza_args(&header, ADMINISTRATORS_TAG) {
-            let administrators: Administrators = decode_json(listed).ok_or_else(altered)?;
+        let listed = stanza_args(&header, ADMINISTRATORS_TAG);
+        let administrators: Option<Administrators> =
+            listed.map(|listed| decode_json(listed).ok_or_else(altered)).transpose()?;
+
+        let (mut keys, mismatch) = if let Some(line) = personal.keyring_identity() {
+            let outdated = || KeyringError::OutdatedIdentity { path: path.clone() };
+            // The next version of the file must still open with the passphrase or the administrators' keys.
+            let mut key = EncryptionKey::parse(line).ok_or_else(outdated)?;
+            key.wrapped = wrapped.map(str::to_owned);
+            key.administrators = administrators.unwrap_or_default();
+            (vec![key], outdated())
+        } else if let Some(administrators) = administrators {
             (vec![personal.unwrap_key(&administrators, wrapped.ok_or_else(altered)?, &path)?], altered())
         } else {
             let mut attempts = unlocks

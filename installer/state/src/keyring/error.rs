@@ -129,6 +129,8 @@ pub enum KeyringError {
     NeedsPassphrase { path: PathBuf },
     #[error("{path} is encrypted with a key file, not with a passphrase")]
     NeedsKeyFile { path: PathBuf },
+    #[error("the key in CASTRUM_KEYRING_IDENTITY does not decrypt {path}")]
+    OutdatedIdentity { path: PathBuf },
     #[error("the key file that decrypts the keyring was not found at {key}")]
     KeyFileMissing { key: PathBuf },
     #[error("{key} is not a valid key file")]
@@ -191,6 +193,7 @@ impl KeyringError {
             Self::NeedsKeyFile { .. } => {
                 "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE"
             }
+            Self::OutdatedIdentity { .. } => "run `castrum apply`, which gives the masters the current key",
             Self::KeyFileMissing { key } => &format!(
                 "run the command as the user, and with the HOME, that created this cluster, or copy the recovery key \
                  to {}; if the key is permanently lost and the cluster still runs, remove the keyring and run \

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, slice};
 
+use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::names::ClusterId;
+use castrum_provider::{SecretReader, SecretRef};
 use ring::rand::SecureRandom;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -135,6 +137,13 @@ impl KeyringFile {
     /// Opens the keyring as it is now. Changes to the result are not saved; see [`KeyringFile::update`].
     pub fn open(&self) -> Result<Keyring, KeyringError> {
         self.load().map(|(keyring, _)| keyring)
+    }
+
+    /// Like [`Self::open`]. Also adds the keyring's own key to `secrets`, for `watch` on the masters.
+    pub fn open_with_secrets(&self, secrets: &SecretReader) -> Result<(Keyring, SecretReader), KeyringError> {
+        let (keyring, key) = self.load()?;
+        let reference = SecretRef::Env(KEYRING_IDENTITY_VARIABLE.to_owned());
+        Ok((keyring, secrets.clone().with(reference, key.line().trim_end())))
     }
 
     /// Opens the keyring, or creates it if it is missing. Use this only for a cluster without nodes, because
@@ -299,7 +308,10 @@ impl KeyringFile {
             return Err(KeyringError::Truncated { path: path() });
         }
         let (key, mut plaintext) = file.decrypt(slice::from_ref(&self.unlock), &self.personal)?;
-        self.verify_pin(&key, origin)?;
+        // Only a holder of the key itself can write a file that this key authenticates.
+        if self.personal.keyring_identity().is_none() {
+            self.verify_pin(&key, origin)?;
+        }
 
         let mut json = Zeroizing::new(Vec::with_capacity(bytes.len()));
         plaintext.read_to_end(&mut json).map_err(|_| KeyringError::Altered { path: path() })?;

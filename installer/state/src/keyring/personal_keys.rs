@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use age::x25519;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::names::ClusterId;
 use russh::keys::PrivateKey;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
@@ -42,6 +43,9 @@ pub struct PersonalKeys {
     files: Vec<PathBuf>,
     #[debug(skip)]
     passphrase: Option<Zeroizing<String>>,
+    /// The key that encrypts the keyring. The masters get it instead of a person's key or passphrase.
+    #[debug(skip)]
+    keyring_identity: Option<Zeroizing<String>>,
 }
 
 /// A private key as it is in its file, where an SSH key may be encrypted.
@@ -61,9 +65,11 @@ struct Found<'a> {
 impl PersonalKeys {
     /// Selects the file in `CASTRUM_ADMIN_KEY_FILE`, or else the default files that exist.
     pub fn from_env(cluster: &ClusterId, env: Env<'_>) -> Self {
-        let passphrase = env(KEY_PASSPHRASE_ENV).and_then(|text| text.into_string().ok()).map(Zeroizing::new);
+        let secret = |name| env(name).and_then(|text| text.into_string().ok()).map(Zeroizing::new);
+        let passphrase = secret(KEY_PASSPHRASE_ENV);
+        let keyring_identity = secret(KEYRING_IDENTITY_VARIABLE);
         if let Some(file) = env(KEY_FILE_ENV) {
-            return Self { files: vec![file.into()], passphrase };
+            return Self { files: vec![file.into()], passphrase, keyring_identity };
         }
 
         let mut files = Vec::new();
@@ -74,7 +80,11 @@ impl PersonalKeys {
             files.extend([home.join(".ssh/id_ed25519"), home.join(".ssh/id_rsa")]);
         }
         files.retain(|file| file.exists());
-        Self { files, passphrase }
+        Self { files, passphrase, keyring_identity }
+    }
+
+    pub(super) fn keyring_identity(&self) -> Option<&str> {
+        self.keyring_identity.as_deref().map(String::as_str)
     }
 
     /// The name of the administrator whose private key is on this machine. Needs no passphrase.

@@ -226,8 +226,8 @@ impl Trust {
 
     /// Adds the secret files of each manifest's components, encrypted for its node, and signs the manifest.
     pub fn sign(&self, publications: &[Publication]) -> Result<Vec<SignedManifest>, KeyringError> {
-        let keyring = self.file.open()?;
-        let mut sealer = Sealer::new(&keyring, &self.secrets, unix_seconds(), &self.rng);
+        let (keyring, secrets) = self.file.open_with_secrets(&self.secrets)?;
+        let mut sealer = Sealer::new(&keyring, &secrets, unix_seconds(), &self.rng);
         let sign = |publication: &Publication| {
             let manifest = sealer.seal(&publication.manifest)?;
             let text = serde_json::to_string(&manifest).unwrap_or_default();

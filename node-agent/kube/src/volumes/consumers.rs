@@ -1,17 +1,17 @@
-//! Finds and stops the pods that use volumes, and finds the budgets that protect those pods.
+//! Finds and stops the pods that use volumes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail};
-use castrum_kube_api::pods::{claim_names, is_ready, is_running};
+use castrum_kube_api::pods::claim_names;
+use castrum_kube_api::scheduling;
+use castrum_model::volumes::Resources;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
 };
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
-use kube::core::{Selector, SelectorExt as _};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::{Api, Client, ResourceExt};
 
 use crate::api::{ignore_race, is_deleted, only};
@@ -68,32 +68,9 @@ pub fn require_stopped(remaining: Option<&Pod>) -> Result<()> {
     bail!("the pod {} has not stopped yet", full_name(pod))
 }
 
-/// A missing selector matches nothing, and an empty one everything.
-pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
-    selector
-        .and_then(|selector| Selector::try_from(selector.clone()).ok())
-        .is_some_and(|selector| selector.matches(labels))
-}
-
-/// The full name of a budget that does not let all `pods` be down at once. Evicting them one by one would find that out only
-/// after the first has stopped. See <https://kubernetes.io/docs/tasks/run-application/configure-pdb/>.
-pub fn blocking_budget(budgets: &[PodDisruptionBudget], pods: &[&Pod]) -> Option<String> {
-    budgets.iter().find_map(|budget| {
-        let spec = budget.spec.as_ref()?;
-        let status = budget.status.clone().unwrap_or_default();
-        let covered = pods.iter().filter(|pod| {
-            pod.namespace() == budget.namespace()
-                && is_running(pod)
-                && pod.metadata.deletion_timestamp.is_none()
-                && selects(spec.selector.as_ref(), pod.labels())
-        });
-        let (ready, unready): (Vec<&Pod>, Vec<&Pod>) = covered.copied().partition(|pod| is_ready(pod));
-
-        let protects_unready = status.current_healthy < status.desired_healthy
-            && spec.unhealthy_pod_eviction_policy.as_deref() != Some("AlwaysAllow");
-        let allowed = usize::try_from(status.disruptions_allowed).unwrap_or(0);
-        (ready.len() > allowed || (protects_unready && !unready.is_empty())).then(|| full_name(budget))
-    })
+/// The pod's requests, without its ephemeral storage, which takes no room from volumes.
+pub fn requests(pod: &Pod) -> Resources {
+    Resources { disk_bytes: 0, ..scheduling::requests(pod) }
 }
 
 /// The pods that workloads would create. They constrain a volume even while no pod runs. `claims` has the full names of the
@@ -151,20 +128,6 @@ fn stateful_pods(set: StatefulSet, claims: &[String]) -> Vec<Pod> {
 mod tests {
     use super::*;
     use crate::api::from_yaml;
-
-    #[test]
-    fn budget_must_allow_all_pods_of_a_volume_to_stop() {
-        let pod: Pod = from_yaml(
-            "{metadata: {namespace: shop}, status: {phase: Running, conditions: [{type: Ready, status: 'True'}]}}",
-        );
-        let budgets: Vec<_> = from_yaml(
-            "
-- {metadata: {namespace: other, name: all}, spec: {selector: {}}}
-- {metadata: {namespace: shop, name: web}, spec: {selector: {}}, status: {disruptionsAllowed: 1}}",
-        );
-        assert_eq!(blocking_budget(&budgets, &[&pod]), None);
-        assert_eq!(blocking_budget(&budgets, &[&pod, &pod]).unwrap(), "shop/web");
-    }
 
     #[test]
     fn stopped_stateful_set_keeps_the_claims_of_each_ordinal_together() {

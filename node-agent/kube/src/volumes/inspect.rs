@@ -9,7 +9,10 @@ use anyhow::{Context as _, Result};
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::moves::VolumeMove;
 use castrum_kube_api::pods::{is_live, node_name};
-use castrum_kube_api::requests::{PlannedNode, StorageQuery};
+use castrum_kube_api::requests::StorageQuery;
+use castrum_kube_api::scheduling::{
+    Cluster, allocatable, blocking_budget, is_temporary, matches_selector, taints,
+};
 use castrum_model::names::NodeName;
 use castrum_model::volumes::{LocalVolume, Resources, StorageReport, VolumeGroup};
 use futures_util::{StreamExt as _, stream};
@@ -19,15 +22,13 @@ use kube::{Api, Client, ResourceExt as _};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::consumers::{blocking_budget, bound_claim, claims, full_name, pod_templates};
+use super::consumers::{bound_claim, claims, full_name, pod_templates, requests};
 use super::moves;
-use super::scheduling::{Cluster, allocatable, is_temporary, matches_selector, requests};
 pub use super::server::Usage;
 use super::server::{self, Request};
 use super::{STORAGE_NODE_LABEL, Volume, VolumeState};
 use crate::api::{self, NODE_LABEL, is_cordoned, is_node_ready};
 use crate::controller::list;
-use crate::nodes::parse_taint;
 use crate::status::describe;
 use crate::tls::TlsFiles;
 
@@ -68,7 +69,7 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
     });
     let usage: BTreeMap<_, _> = answers.buffer_unordered(CONCURRENT_NODES).collect().await;
     let planned = query.planned_nodes.iter().filter(|(name, _)| !usage.contains_key(*name));
-    nodes.extend(planned.map(|(name, planned)| planned_node(name, planned)));
+    nodes.extend(planned.map(|(name, planned)| planned.to_node(name)));
 
     let snapshot = Snapshot { moves, ..Snapshot::read(&client, nodes, usage, Vec::new()).await? };
     println!("{}", serde_json::to_string(&snapshot.report(&query))?);
@@ -91,17 +92,6 @@ async fn read_usage(connector: &TlsConnector, node: &Node, measure: bool) -> Res
         Ok(Err(error)) => Err(format!("does not report its volumes ({})", describe(&error))),
         Err(_) => Err(format!("did not report its volumes within {limit:?}")),
     }
-}
-
-fn planned_node(name: &NodeName, planned: &PlannedNode) -> Node {
-    let mut node = Node::default();
-    node.metadata.name = Some(name.to_string());
-    node.metadata.labels = Some(planned.labels.clone());
-    node.labels_mut().insert(NODE_LABEL.to_owned(), name.to_string());
-    node.labels_mut().insert(STORAGE_NODE_LABEL.to_owned(), "true".to_owned());
-    node.spec.get_or_insert_default().taints =
-        Some(planned.taints.iter().filter_map(|text| parse_taint(text)).collect());
-    node
 }
 
 impl Snapshot {
@@ -160,8 +150,7 @@ impl Snapshot {
         if is_cordoned(node) {
             return Err("is cordoned".to_owned());
         }
-        let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-        if let Some(taint) = taints.find(|taint| is_temporary(taint)) {
+        if let Some(taint) = taints(node).find(|taint| is_temporary(taint)) {
             return Err(format!("has the taint {}", taint.key));
         }
         let pods = self.pods.iter().filter(|pod| node_name(pod) == node.metadata.name.as_deref());
@@ -263,15 +252,17 @@ impl Snapshot {
         // The replacement of a pod follows the current template. Admission can add rules, which only a running pod shows.
         let scheduled = pods.iter().filter(|pod| templates.is_empty() || node_name(pod).is_some());
         let moving: Vec<_> = scheduled.chain(templates).copied().collect();
-        let by_name: BTreeMap<_, _> = self.nodes.iter().map(|node| (node.name_any(), node)).collect();
         let staying =
             self.pods.iter().filter(|other| pods.iter().all(|pod| pod.metadata.uid != other.metadata.uid));
-        let cluster = Cluster {
-            nodes: &self.nodes,
-            namespaces: &self.namespaces,
-            staying: staying.filter_map(|pod| Some((pod, *by_name.get(node_name(pod)?)?))).collect(),
-            moving: &moving,
-        };
+
+        // The source still counts as a topology domain, because its Node exists until the move has ended.
+        let mut cluster = Cluster::new(&self.namespaces);
+        let hosts: BTreeMap<_, _> =
+            self.nodes.iter().map(|node| (node.name_any(), cluster.add_node(node))).collect();
+        for (pod, host) in staying.filter_map(|pod| Some((pod, *hosts.get(node_name(pod)?)?))) {
+            cluster.place(pod, host);
+        }
+        let filters: Vec<_> = moving.iter().map(|pod| cluster.filters(pod, &moving)).collect();
 
         let used: BTreeSet<_> = moving.iter().copied().flat_map(claims).collect();
         let foreign = self.volumes.iter().filter(|volume| Volume::from_object(volume).is_none());
@@ -295,7 +286,8 @@ impl Snapshot {
             {
                 return Some(format!("cannot mount the claim {claim}"));
             }
-            moving.iter().find_map(|pod| cluster.objection(pod, node))
+            let host = hosts[&node.name_any()];
+            filters.iter().find_map(|filters| Some(cluster.objection(filters, host)?.to_string()))
         };
         self.nodes.iter().filter_map(|node| Some((castrum_name(node)?, objection(node)?))).collect()
     }

@@ -57,13 +57,13 @@ class Resolver:
 
 
 class Relay:
-    """Forwards loopback ports of a namespace to the same ports of this machine."""
+    """Forwards ports of a namespace, at all its addresses, to the same loopback ports of this machine."""
 
     def __init__(self, namespace, ports):
         self.last_used = 0  # By `time.monotonic`.
         for port in ports:
             with namespace.entered():
-                server = socket.create_server(("127.0.0.1", port))
+                server = socket.create_server(("", port))
             in_background(self.serve, server)
 
     def serve(self, server):
@@ -71,7 +71,7 @@ class Relay:
             in_background(self.forward, server.accept()[0])
 
     def forward(self, client):
-        with client, socket.create_connection(client.getsockname()) as upstream:
+        with client, socket.create_connection(("127.0.0.1", client.getsockname()[1])) as upstream:
             requests = in_background(self.copy, client, upstream)
             self.copy(upstream, client)
             requests.join()

@@ -51,7 +51,54 @@ static WATCH: Record = Record {
             description: "Permits restoring the local volumes of a dead machine from their backups. Later writes are lost.",
             example: "{ maxBackupAge: 2d }",
         },
+        Field {
+            key: "osUpdates",
+            shape: Shape::Record(&OS_UPDATES),
+            presence: Presence::Optional("only `castrum upgrade --os` installs updates"),
+            description: "The maintenance window in which nodes install their distribution's updates, and reboot if those need it.",
+            example: "{ schedule: \"0 3 * * SUN\" }",
+        },
+        Field {
+            key: "onMasters",
+            shape: Shape::Record(&ON_MASTERS),
+            presence: Presence::Optional("you run the command on another host"),
+            description: "Runs `castrum watch` on every master. It needs the `state` section. Every administrator of the cluster \
+                 can then read the keyring and these credentials.",
+            example: "{ credentials: { GOOGLE_APPLICATION_CREDENTIALS: \"file:watch.json\" } }",
+        },
     ],
+};
+
+static OS_UPDATES: Record = Record {
+    title: "a maintenance window",
+    fields: &[
+        Field {
+            key: "schedule",
+            shape: Shape::Text(StringFormat::Schedule),
+            presence: Presence::Required,
+            description: "When the window opens, as a cron expression in UTC.",
+            example: "\"0 3 * * SUN\"",
+        },
+        Field {
+            key: "duration",
+            shape: Shape::Text(StringFormat::Duration),
+            presence: Presence::Default("4h"),
+            description: "How long the window stays open. A batch of nodes that has begun may finish later.",
+            example: "2h",
+        },
+    ],
+};
+
+static ON_MASTERS: Record = Record {
+    title: "the settings of `watch` on the masters",
+    fields: &[Field {
+        key: "credentials",
+        shape: Shape::map("VARIABLE", StringFormat::Variable, &Shape::Text(StringFormat::Credential)),
+        presence: Presence::Optional("the masters use the identity of their machines"),
+        description: "The environment variables with which the masters reach the providers and the state. With `env:NAME`, a \
+             variable gets that value. With `file:PATH`, it gets the path of a copy of that file.",
+        example: "{ AWS_SHARED_CREDENTIALS_FILE: \"file:watch-credentials\" }",
+    }],
 };
 
 static RESTORE_VOLUMES: Record = Record {

@@ -34,7 +34,6 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
     let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
         defaults_version: Some(1),
-        os_update: None,
         secrets: BTreeMap::new(),
         cluster: ClusterId::from_bytes([1; 6]),
         name: blueprint.name.clone(),
@@ -59,6 +58,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
         disks: &[],
         instance: None,
         is_load_balanced: false,
+        os_update: None,
     }];
     let cluster = ClusterContext::new(&nodes);
     renderer.session(&cluster).render(&component.parse().unwrap(), &nodes[0]).unwrap().manifest().clone()

@@ -1,5 +1,7 @@
 //! OS updates: numbers the update in the state, and rolls that number out like any other change.
 
+use castrum_planner::lock::StateChange;
+
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::Frontend;
@@ -17,6 +19,10 @@ pub async fn update_os(context: &Context, frontend: &dyn Frontend) -> Result<App
             Error::refused("the cluster has no nodes to update").hint("create it with `castrum apply`")
         );
     }
+
+    let mut log = next.state.os_updates().clone();
+    log.set_failure(None);
+    next.state.apply(StateChange::SetOsUpdates(log));
 
     let retry = next.is_updating_os();
     if retry {

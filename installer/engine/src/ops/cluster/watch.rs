@@ -1,24 +1,24 @@
-//! The passes of `watch`. Each pass compares the cluster with the inputs of the last `apply`, and makes at most one repair.
+//! The passes of `watch`. Each pass compares the cluster with the inputs of the last `apply`, and makes at most one change.
 //! A pass that finds nothing to do starts no run, so it adds nothing to the journal.
 
 mod alerts;
+mod observation;
+mod os_updates;
 mod policy;
 mod repair;
+mod scaling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::WatchPolicy;
 use castrum_kube_api::backups::BackupProblem;
-use castrum_planner::data_loss::{ObservedVolume, lost_with_resources};
+use castrum_model::names::NodeName;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{ClusterRecord, DownNode, NodeLifecycle, RepairStep};
-use castrum_planner::plan::Action;
+use castrum_planner::lock::{ClusterRecord, RepairStep};
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 use itertools::Itertools;
 
-use crate::access::environment::record_with_local_programs;
 use crate::access::health::observe_api;
-use crate::access::preview::{Preview, preview};
+use crate::access::preview::Preview;
 use crate::change::backups::health::BackupHealth;
 use crate::change::data_loss::observe_volumes;
 use crate::change::frontend::Frontend;
@@ -26,11 +26,11 @@ use crate::change::operation::{Operation, WATCH};
 use crate::change::out_of_service::taint_stopped_nodes;
 use crate::change::report::PlanReport;
 use crate::error::{Error, ErrorClass};
-use crate::project::applied_inputs::other_version;
 use crate::project::context::Context;
 use crate::software::Software;
-use policy::WatchedNode;
+use observation::{Observation, down_nodes, has_possible_steps, name_lost_data, software_hold, waiting};
 use repair::{Repair, reboot, save_log};
+use scaling::Autoscaler;
 
 pub use alerts::{WatchAlert, send_alerts};
 
@@ -54,6 +54,13 @@ pub struct WatchPass {
     pub problems: BTreeSet<WatchAlert>,
 }
 
+impl WatchPass {
+    /// Turns an error into an alert, so that one failed check prevents no other repair.
+    fn unless_failed<T>(&mut self, result: Result<T, Error>) -> Option<T> {
+        result.map_err(|error| self.alerts.insert(WatchAlert::CheckFailed, error.summary())).ok()
+    }
+}
+
 /// The memory of one process between its passes. The timers and the budget are in the cluster's state.
 #[derive(Default)]
 pub struct Watch {
@@ -67,6 +74,14 @@ pub struct Watch {
     has_repaired: bool,
     /// The problems that the masters last reported. They keep firing while the report cannot be read.
     backup_problems: Vec<BackupProblem>,
+    autoscaler: Autoscaler,
+}
+
+/// The nodes that have been down for long enough.
+#[derive(Default)]
+struct DueSteps {
+    reboots: Vec<NodeName>,
+    replacements: Vec<Repair>,
 }
 
 /// The consecutive failures of one repair. Retries back off, because each one holds the lock and adds a run.
@@ -132,6 +147,11 @@ impl Watch {
         self.has_repaired = has_repaired;
     }
 
+    /// Returns when a pod has become unschedulable, so that the next pass should begin early. Otherwise, it never returns.
+    pub async fn await_unschedulable_pod(&mut self, context: &Context) {
+        Box::pin(self.autoscaler.await_unschedulable_pod(context)).await;
+    }
+
     async fn check_and_repair(
         &mut self,
         context: &Context,
@@ -139,6 +159,41 @@ impl Watch {
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
         let operation = Operation::begin(context, frontend, WATCH)?;
+        let mut observation = Box::pin(self.observe(&operation)).await?;
+        pass.alerts.extend(observation.hold.iter().chain(&observation.obstacle).cloned());
+        pass.alerts
+            .extend(scaling::alerts(context, &observation).chain(os_updates::alert(context, &observation)));
+        if observation.is_paused() {
+            return pause(context, &observation, pass);
+        }
+
+        let due = Box::pin(self.check_nodes(&operation, &mut observation, pass)).await?;
+        if pass.alerts.contains_key(&WatchAlert::Waiting) {
+            return Ok(());
+        }
+
+        // A node that installs updates may be down for its own reboot.
+        let batch = observation.record.state.os_updates().batch();
+        let repair = if batch.is_empty() {
+            if reboot_one(&operation, &observation.preview, &due.reboots, pass).await {
+                return Ok(());
+            }
+            Box::pin(self.choose_repair(context, &observation, due.replacements, pass)).await?
+        } else {
+            Some(Repair::UpdateOs(batch.iter().cloned().collect()))
+        };
+
+        // A simulated site saves its state when it is dropped, which after the run would undo the repair.
+        drop(observation);
+        match repair {
+            Some(repair) => Box::pin(self.run(&operation, repair, pass)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Also ends the additions, removals and updates that an earlier run has left unfinished.
+    async fn observe(&mut self, operation: &Operation<'_>) -> Result<Observation, Error> {
+        let context = operation.context;
         let record = context.existing_record()?;
         let number = context.applied.as_ref().map(|applied| applied.number);
         if record.state.last_apply().map(|last| last.inputs) > number
@@ -150,91 +205,113 @@ impl Watch {
             ));
         }
 
-        let policy = &context.blueprint.watch;
-        let preview = preview(context, frontend, Some(record.clone())).await?;
-        preview.refuse_outdated_state(&context.project)?;
-        let mut nodes = watched_nodes(&preview);
-        let plan = preview.plan(context.platform(), &context.document, Some(&record))?;
-        let obstacle = apply_obstacle(context, &record, number)?;
-        let may_write = obstacle.is_none();
-        pass.alerts.extend(hold(&preview, &plan, &nodes, policy).into_iter().chain(obstacle));
-
-        if let Some(message) = pass.alerts.get_mut(&WatchAlert::Paused) {
-            let health =
-                ClusterHealth::new(&preview.desired, &preview.observed, &ObservedApi::Skipped, plan.now);
-            if let Some(cause) =
-                health.root_causes(&preview.desired, &preview.observed, &[], plan.now).first()
-            {
-                *message = format!("{message}; {}", policy::cause_message(cause));
-            }
-
-            // The nodes get their full time to return once the common cause has ended.
-            let mut log = record.state.repairs().clone();
-            log.observe([], plan.now);
-            return if may_write { save_log(context, log) } else { Ok(()) };
+        let observation = Observation::take(operation, record).await?;
+        if observation.is_paused() || observation.obstacle.is_some() {
+            return Ok(observation);
         }
+        scaling::end_changes(context, &observation)?;
+        os_updates::end_stopped_batch(context, &observation)?;
 
+        let record = context.existing_record()?;
+        if record.state == observation.record.state {
+            return Ok(observation);
+        }
+        drop(observation);
+        Observation::take(operation, record).await
+    }
+
+    /// Advances the timers of the nodes that are down, and raises the alerts about health.
+    async fn check_nodes(
+        &mut self,
+        operation: &Operation<'_>,
+        observation: &mut Observation,
+        pass: &mut WatchPass,
+    ) -> Result<DueSteps, Error> {
+        let context = operation.context;
+        let Observation { record, preview, plan, nodes, obstacle, .. } = observation;
         let mut log = record.state.repairs().clone();
-        log.observe(down_nodes(&preview, &nodes), plan.now);
-        if may_write {
+        log.observe(down_nodes(preview, nodes), plan.now);
+        if obstacle.is_none() {
             save_log(context, log.clone())?;
-            Box::pin(taint_stopped_nodes(&operation, &preview.sites, &preview.desired, &preview.observed))
+            Box::pin(taint_stopped_nodes(operation, &preview.sites, &preview.desired, &preview.observed))
                 .await;
         }
-        self.check_health(context, &preview, &plan, pass).await;
+
+        self.check_health(context, preview, plan, pass).await;
         if nodes.iter().any(|node| node.is_down)
             && let Some(volumes) = observe_volumes(context, &preview.desired).await
         {
-            name_lost_data(&volumes, &preview, &mut nodes);
+            name_lost_data(&volumes, preview, nodes);
         }
 
-        let is_waiting = pass.alerts.contains_key(&WatchAlert::Waiting);
-        let mut reboots = Vec::new();
-        let mut repairs = Vec::new();
+        let mut due = DueSteps::default();
         for node in nodes.iter().filter(|node| node.is_down) {
-            let (step, message) = policy::next_step(node, &nodes, &log, policy, plan.now);
+            let (step, message) = policy::next_step(node, nodes, &log, &context.blueprint.watch, plan.now);
             match step {
-                Some(RepairStep::Reboot) => reboots.push(&node.name),
-                Some(RepairStep::Replace) => repairs.push(Repair::Replace(node.name.clone())),
+                Some(RepairStep::Reboot) => due.reboots.push(node.name.clone()),
+                Some(RepairStep::Replace) => due.replacements.push(Repair::Replace(node.name.clone())),
                 None => {}
             }
             pass.alerts.insert(WatchAlert::NodeDown(node.name.clone()), message);
         }
         pass.has_checked_nodes = true;
-        if is_waiting {
-            return Ok(());
-        }
+        Ok(due)
+    }
 
-        for node in reboots {
-            match reboot(&operation, &preview, node).await {
-                Ok(false) => {}
-                Ok(true) => {
-                    pass.actions.push(format!("rebooted {node}"));
-                    return Ok(());
-                }
-                Err(error) => drop(pass.alerts.insert(WatchAlert::RepairFailed, error.summary())),
-            }
-        }
+    /// In this order: machines and components, new nodes, volumes and releases, unneeded nodes, and OS updates.
+    async fn choose_repair(
+        &mut self,
+        context: &Context,
+        observation: &Observation,
+        mut repairs: Vec<Repair>,
+        pass: &mut WatchPass,
+    ) -> Result<Option<Repair>, Error> {
+        let Observation { record, preview, plan, nodes, .. } = observation;
+        let has_steps = has_possible_steps(preview, plan, nodes);
+        let is_intact = !has_steps && nodes.iter().all(|node| !node.is_down);
 
-        if has_possible_steps(&preview, &plan, &nodes) {
+        let scaling = Box::pin(self.autoscaler.decide(context, observation, is_intact)).await;
+        let scaling = pass.unless_failed(scaling).flatten();
+
+        if has_steps {
             repairs.push(Repair::Platform);
-        } else {
-            repairs.extend(log.may_have_lost_claims.then_some(Repair::Restore));
-            repairs.extend(
-                needs_software_repair(context, &preview, &record, pass).await?.then_some(Repair::Software),
-            );
+        } else if !matches!(scaling, Some(Repair::AddNodes(_))) {
+            repairs.extend(record.state.repairs().may_have_lost_claims.then_some(Repair::Restore));
+            let is_needed = Box::pin(needs_software_repair(context, preview, record, pass)).await;
+            repairs.extend((pass.unless_failed(is_needed) == Some(true)).then_some(Repair::Software));
         }
 
-        // A simulated site saves its state when it is dropped, which after the run would undo the repair.
-        drop(preview);
-        let Some(repair) = self.next_repair(repairs) else { return Ok(()) };
-        match Box::pin(repair.run(&operation)).await {
-            Ok(action) => {
-                self.failures.remove(&repair);
-                pass.actions.extend(action);
-            }
+        let repair = self.next_repair(repairs).or(scaling);
+        let is_healthy = pass.problems.iter().all(|alert| matches!(alert, WatchAlert::ReleaseUnhealthy(_)));
+        if repair.is_none() && is_intact && is_healthy {
+            return Box::pin(os_updates::next_batch(context, observation)).await;
+        }
+        Ok(repair)
+    }
+
+    /// A failed repair backs off in this process. The state has the failures of scaling and of OS updates.
+    async fn run(
+        &mut self,
+        operation: &Operation<'_>,
+        repair: Repair,
+        pass: &mut WatchPass,
+    ) -> Result<(), Error> {
+        let context = operation.context;
+        let result = match Box::pin(repair.run(operation)).await {
             Err(error) if error.class == ErrorClass::Interrupted => return Err(error),
-            Err(error) => self.failures.entry(repair).or_default().record_failure(&error),
+            result => result.map(|action| pass.actions.extend(action)),
+        };
+
+        match (&repair, result) {
+            (Repair::UpdateOs(_), result) => os_updates::record_result(context, result)?,
+            (Repair::AddNodes(_) | Repair::RemoveNodes { .. }, Err(error)) => {
+                pass.actions.push(Box::pin(self.autoscaler.record_failure(context, &repair, &error)).await?);
+                // A person's `apply` could otherwise come first, and would repeat the change.
+                let observation = Box::pin(Observation::take(operation, context.existing_record()?)).await?;
+                scaling::end_changes(context, &observation)?;
+            }
+            (_, Ok(())) => drop(self.failures.remove(&repair)),
+            (_, Err(error)) => self.failures.entry(repair).or_default().record_failure(&error),
         }
         Ok(())
     }
@@ -271,25 +348,38 @@ impl Watch {
     }
 }
 
-/// The alert that explains why nothing may change after the last `apply`. `number` is that of the inputs in use.
-fn apply_obstacle(
-    context: &Context,
-    record: &ClusterRecord,
-    number: Option<u64>,
-) -> Result<Option<(WatchAlert, String)>, Error> {
-    if let Some(error) = other_version(record) {
-        return Ok(Some((WatchAlert::Waiting, error.summary())));
-    }
-    if record.state.last_apply().is_none_or(|last| last.is_platform_unfinished || Some(last.inputs) != number)
-    {
-        return Ok(Some(waiting("the last change has failed or was interrupted")));
+/// Adds the likely cause to the alert. The nodes get their full time to return once that cause has ended.
+fn pause(context: &Context, observation: &Observation, pass: &mut WatchPass) -> Result<(), Error> {
+    let Observation { record, preview: Preview { desired, observed, .. }, plan, obstacle, .. } = observation;
+    let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, plan.now);
+    let causes = health.root_causes(desired, observed, &[], plan.now);
+    if let Some((message, cause)) = pass.alerts.get_mut(&WatchAlert::Paused).zip(causes.first()) {
+        *message = format!("{message}; {}", policy::cause_message(cause));
     }
 
-    let local = record_with_local_programs(context.platform(), Some(record.clone()))?;
-    let message = "the last `apply` installed other builds of the nodes' programs than this machine has, so nothing is changed";
-    Ok(local
-        .is_some_and(|local| local.pins != record.pins)
-        .then(|| (WatchAlert::Waiting, message.to_owned())))
+    let mut log = record.state.repairs().clone();
+    log.observe([], plan.now);
+    if obstacle.is_none() { save_log(context, log) } else { Ok(()) }
+}
+
+/// Reboots the first of `nodes` whose provider can do that. Returns whether there was one.
+async fn reboot_one(
+    operation: &Operation<'_>,
+    preview: &Preview,
+    nodes: &[NodeName],
+    pass: &mut WatchPass,
+) -> bool {
+    for node in nodes {
+        match reboot(operation, preview, node).await {
+            Ok(false) => {}
+            Ok(true) => {
+                pass.actions.push(format!("rebooted {node}"));
+                return true;
+            }
+            Err(error) => drop(pass.alerts.insert(WatchAlert::RepairFailed, error.summary())),
+        }
+    }
+    false
 }
 
 /// Raises the alerts for the releases that need a person.
@@ -313,99 +403,6 @@ async fn needs_software_repair(
     let is_needed = hold.is_none() && !plan.changes.is_empty();
     pass.alerts.extend(hold);
     Ok(is_needed)
-}
-
-/// The nodes whose timers run. A person may have stopped a cordoned one.
-fn down_nodes(preview: &Preview, nodes: &[WatchedNode]) -> Vec<DownNode> {
-    let Preview { desired, observed, .. } = preview;
-    let down = nodes.iter().filter(|node| node.is_down && !node.is_cordoned).map(|node| DownNode {
-        name: node.name.clone(),
-        incarnation: observed
-            .machine(&desired.nodes[&node.name].machine)
-            .map(|machine| machine.incarnation.clone()),
-        last_heartbeat: observed.heartbeat(&node.name).map(|heartbeat| heartbeat.at),
-    });
-    down.collect()
-}
-
-fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
-    let Preview { desired, observed, clock, .. } = preview;
-    let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, clock.now());
-    let nodes = desired.nodes.iter().map(|(name, node)| WatchedNode {
-        name: name.clone(),
-        role: node.role,
-        is_down: health.nodes[name].is_down(),
-        has_machine: observed.resources.contains_key(&node.machine),
-        is_cordoned: desired.state.cordons().contains_key(name),
-        is_being_replaced: desired.state.lifecycles().get(name).is_some_and(NodeLifecycle::is_requested),
-        is_replaceable: !desired.is_existing_host(node) && !desired.warnings.contains_key(&node.machine),
-        data_loss: desired.data_loss(&node.machine),
-    });
-    nodes.collect()
-}
-
-/// Replaces the general warning of each node that is down with the data that it holds.
-fn name_lost_data(volumes: &[ObservedVolume], preview: &Preview, nodes: &mut [WatchedNode]) {
-    let Preview { desired, observed, .. } = preview;
-    for node in nodes.iter_mut().filter(|node| node.is_down) {
-        let machine = desired.nodes[&node.name].machine.clone();
-        let losses = lost_with_resources(desired, observed, &[machine].into(), Some(volumes));
-        let names = losses.iter().map(|loss| &loss.data).join(", ");
-        node.data_loss = (!names.is_empty()).then(|| format!("loses {names}"));
-    }
-}
-
-/// Whether `plan` has steps other than those for SSH hosts that do not answer. A run for those would fail in every
-/// pass, and its backoff would delay later repairs.
-fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[WatchedNode]) -> bool {
-    let is_unreachable_host = |health: &&WatchedNode| {
-        let node = &preview.desired.nodes[&health.name];
-        preview.desired.is_existing_host(node)
-            && preview.observed.resources.get(&node.machine).is_some_and(|host| !host.ready)
-    };
-    let unreachable: Vec<_> = nodes.iter().filter(is_unreachable_host).collect();
-    // Later rounds assume that the steps of the first one succeeded.
-    let first_round = plan.forecast.rounds.iter().find(|round| !round.steps.is_empty());
-    first_round.into_iter().flat_map(|round| &round.steps).any(|step| {
-        let name = step.action.node();
-        // A node agent that still reports can receive a new certificate or manifest without SSH.
-        let host = unreachable.iter().find(|host| Some(&host.name) == name.as_ref());
-        host.is_none_or(|host| !host.is_down && !matches!(step.action, Action::Ensure(_)))
-    })
-}
-
-fn waiting(reason: &str) -> (WatchAlert, String) {
-    (WatchAlert::Waiting, format!("waiting for `castrum apply`: {reason}"))
-}
-
-/// The alert that explains why `plan` must not run unattended.
-fn hold(
-    preview: &Preview,
-    plan: &PlanReport,
-    nodes: &[WatchedNode],
-    policy: &WatchPolicy,
-) -> Option<(WatchAlert, String)> {
-    let site = preview.observed.unobserved.first();
-    let site = site.map(|site| format!("site `{}` cannot be observed: {}", site.site, site.reason));
-    if let Some(reason) = site.or_else(|| policy::pause_reason(nodes, policy.max_unhealthy_percent)) {
-        return Some((WatchAlert::Paused, format!("repairs are paused: {reason}")));
-    }
-    if !preview.desired.state.restores().is_empty() || preview.desired.state.rebuild().is_some() {
-        return Some(waiting("a restore is not finished"));
-    }
-    if let Some(path) = plan.blocked_removals.iter().find(|path| !policy::may_delete(path.node(), nodes)) {
-        return Some(waiting(&format!("the deletion of {path} needs approval")));
-    }
-    let step = plan.forecast.steps().find(|step| policy::needs_approval(step, nodes))?;
-    Some(waiting(&format!("the step `{}` needs approval", step.id)))
-}
-
-/// Like [`hold`], for releases.
-fn software_hold(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
-    if let Some(reason) = &plan.unobserved {
-        return Some((WatchAlert::CheckFailed, format!("the software cannot be observed: {reason}")));
-    }
-    (!plan.lost_fields.is_empty()).then(|| waiting("the repair of a release would delete data"))
 }
 
 /// The alert for the releases that `watch` leaves as they are.

@@ -85,6 +85,6 @@ fn is_leaving_membership(record: &ClusterRecord, role: Role, node: &NodeName) ->
 }
 
 fn require_declared(blueprint: &Blueprint, record: &ClusterRecord, node: &NodeName) -> Result<(), Error> {
-    let nodes = declared_nodes(blueprint, &record.pins.sites);
+    let nodes = declared_nodes(blueprint, record);
     if nodes.contains(node) { Ok(()) } else { Err(Error::unknown_node(node, nodes.iter())) }
 }

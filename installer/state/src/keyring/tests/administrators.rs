@@ -5,8 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::keys::RotationStage;
 use castrum_planner::lock::Pins;
+use castrum_provider::{SecretReader, SecretRef};
 
 use super::stock_age::documented_commands;
 use super::*;
@@ -191,11 +193,29 @@ fn keyring_that_an_attacker_encrypts_to_the_administrators_is_refused() {
     assert!(matches!(team.file("ada").open(), Err(KeyringError::NotPinned { .. })));
 
     let keys = forger.export_backup_keys("id").expect("the keys");
-    let personal = PersonalKeys::from_env(&cluster(), &|_| Some(team.path("ada").into()));
+    let env = |name: &str| (name == KEY_FILE_ENV).then(|| team.path("ada").into());
+    let personal = PersonalKeys::from_env(&cluster(), &env);
     let decrypt = |pin| BackupKeysFile::open(&forgery, &keys).expect("a header").decrypt(&[], &personal, pin);
     assert!(decrypt(None).is_ok());
     let pin = team.pin();
     assert!(matches!(decrypt(pin.as_deref()), Err(KeyringError::NotPinned { .. })));
+}
+
+#[test]
+fn identity_of_the_masters_opens_the_keyring_until_an_administrator_is_removed() {
+    let team = Team::new();
+    let created = team.create(&["ada", "cy"]);
+    let (_, secrets) =
+        team.file("ada").open_with_secrets(&SecretReader::Local(PathBuf::new())).expect("keys");
+    let identity = secrets.read(&SecretRef::Env(KEYRING_IDENTITY_VARIABLE.to_owned())).expect("the identity");
+
+    let env = |name: &str| (name == KEYRING_IDENTITY_VARIABLE).then(|| identity.expose().into());
+    let on_master = KeyringFile::new(team.path("keyring"), cluster(), Unlock::KeyFile(team.path("key-file")))
+        .with_personal_keys(PersonalKeys::from_env(&cluster(), &env));
+    assert_eq!(on_master.open().expect("the keyring").ca_pem(), created.ca_pem());
+
+    team.set("ada", &["ada"]).expect("removed");
+    assert!(matches!(on_master.open(), Err(KeyringError::OutdatedIdentity { .. })));
 }
 
 #[test]

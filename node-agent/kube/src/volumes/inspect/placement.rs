@@ -8,8 +8,7 @@ use castrum_model::volumes::Resources;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Snapshot;
-use crate::volumes::consumers::claims;
-use crate::volumes::scheduling::requests;
+use crate::volumes::consumers::{claims, requests};
 
 #[derive(Debug)]
 pub struct Placement {

@@ -8,6 +8,7 @@ use anyhow::Result;
 use castrum_kube_api::keys::DISK_ANNOTATION;
 use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use castrum_kube_api::pods::{is_live, is_ready, node_name};
+use castrum_kube_api::scheduling::blocking_budget;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::{Api, Client, ResourceExt as _};
 
@@ -17,7 +18,7 @@ use crate::api::{MergePatch, NODE_LABEL, find_node, ignore_race, is_deleted, is_
 use crate::controller::{Controller, find, list};
 use crate::status::describe;
 use crate::volumes::consumers::{
-    Budgets, blocking_budget, bound_claim, claims, full_name, is_long_running, require_stopped, stop_pods,
+    Budgets, bound_claim, claims, full_name, is_long_running, require_stopped, stop_pods,
 };
 use crate::volumes::{Volume, holds};
 

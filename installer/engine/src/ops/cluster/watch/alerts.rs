@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_kube_api::backups::ProblemKind;
-use castrum_model::names::{ComponentName, NodeName};
+use castrum_model::names::{ComponentName, GroupName, NodeName};
 use castrum_state::text::clean;
 use serde_json::{Value, json};
 
@@ -28,6 +28,9 @@ pub enum WatchAlert {
     ApiUnavailable,
     ReleaseUnhealthy(String),
     RepairFailed,
+    /// The named group cannot grow now.
+    ScalingFailed(GroupName),
+    OsUpdateFailed,
     /// A problem with the backups of the named subject.
     Backup(ProblemKind, String),
     CheckFailed,
@@ -42,7 +45,10 @@ impl WatchAlert {
     /// The label that tells alerts of one name apart. `None` for the alerts that the stack's own rules raise too.
     fn subject(&self) -> Option<&str> {
         match self {
-            Self::Paused | Self::Waiting | Self::RepairFailed | Self::CheckFailed => Some(""),
+            Self::Paused | Self::Waiting | Self::RepairFailed | Self::OsUpdateFailed | Self::CheckFailed => {
+                Some("")
+            }
+            Self::ScalingFailed(group) => Some(group.as_str()),
             Self::NodeDown(node) | Self::NodeUnhealthy(node) => Some(node.as_str()),
             Self::ReleaseUnhealthy(release) => Some(release),
             Self::ComponentUnhealthy(..) | Self::ApiUnavailable | Self::Backup(..) => None,

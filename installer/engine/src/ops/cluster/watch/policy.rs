@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::WatchPolicy;
+use castrum_config::watch::WatchPolicy;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_planner::data_loss::{Data, DataLossPlan};
 use castrum_planner::health::{ClusterHealth, RootCause};
-use castrum_planner::lock::{RepairLog, RepairStep};
+use castrum_planner::lock::{RepairLog, RepairStep, ScalingLog};
 use castrum_planner::plan::{Action, Step};
 use castrum_state::text::{clean, utc};
 
@@ -25,6 +25,8 @@ pub(super) struct WatchedNode {
     pub(super) is_cordoned: bool,
     /// Whether `node replace` or an earlier pass has requested a replacement that is not finished.
     pub(super) is_being_replaced: bool,
+    /// Whether the command runs on this node.
+    pub(super) is_local: bool,
     /// Whether the provider can create a new machine, which is not true of existing hosts.
     pub(super) is_replaceable: bool,
     /// The warning about the workload data that is lost with the machine.
@@ -119,8 +121,10 @@ pub(super) fn next_step(
     let obstacle = replacement_obstacle(node, nodes, policy)
         .or_else(|| is_over_budget.then(|| budget_message(&names, policy)));
 
-    let is_possible =
-        |step: &RepairStep| node.has_machine && (*step == RepairStep::Reboot || obstacle.is_none());
+    // After the power is cut, no process would be left to restore it.
+    let is_possible = |step: &RepairStep| {
+        node.has_machine && !node.is_local && (*step == RepairStep::Reboot || obstacle.is_none())
+    };
     let step = log.due_step(name, policy, now).filter(is_possible);
     let refusal = obstacle.map(|obstacle| format!(" and is not replaced: {obstacle}"));
     (step, format!("{name} is down{}", refusal.unwrap_or_default()))
@@ -139,6 +143,8 @@ fn replacement_obstacle(node: &WatchedNode, nodes: &[WatchedNode], policy: &Watc
     let forbids_loss = node.has_machine && policy.max_backup_age_seconds.is_none();
     if node.is_cordoned {
         Some("cordoned nodes are not replaced".to_owned())
+    } else if node.is_local {
+        Some("only another master's `watch` may do that".to_owned())
     } else if !node.is_replaceable {
         Some("its provider cannot create another host".to_owned())
     } else if let Some(loss) = node.data_loss.as_ref().filter(|_| forbids_loss) {
@@ -177,16 +183,17 @@ pub(super) fn data_obstacle(plan: &DataLossPlan, policy: &WatchPolicy, now: Time
     })
 }
 
-/// Whether the replacement of `node` was already approved.
-pub(super) fn may_delete(node: Option<NodeName>, nodes: &[WatchedNode]) -> bool {
-    find(node, nodes).is_some_and(|node| node.is_being_replaced)
+/// Whether the replacement of `node` was already approved, or the autoscaler removes the node.
+pub(super) fn may_delete(node: Option<NodeName>, nodes: &[WatchedNode], scaling: &ScalingLog) -> bool {
+    node.as_ref().is_some_and(|node| scaling.is_leaving(node))
+        || find(node, nodes).is_some_and(|node| node.is_being_replaced && !node.is_local)
 }
 
 /// Whether `step` needs a person's approval even though the blueprint is unchanged.
-pub(super) fn needs_approval(step: &Step, nodes: &[WatchedNode]) -> bool {
+pub(super) fn needs_approval(step: &Step, nodes: &[WatchedNode], scaling: &ScalingLog) -> bool {
     let node = step.action.node();
     match &step.action {
-        Action::Remove { .. } => !may_delete(node, nodes),
+        Action::Remove { .. } => !may_delete(node, nodes, scaling),
         // A person may have powered a cordoned node off for maintenance.
         Action::Ensure(_) => step.warning.is_some() || find(node, nodes).is_some_and(|node| node.is_cordoned),
         Action::Reenroll { .. } | Action::EndRestore { .. } | Action::AdvanceKeyRotation { .. } => true,
@@ -226,6 +233,7 @@ mod tests {
             has_machine: true,
             is_cordoned: false,
             is_being_replaced: false,
+            is_local: false,
             is_replaceable: true,
             data_loss: None,
         };
@@ -292,6 +300,7 @@ mod tests {
         assert!(is_replaced(None, |_| {}));
         assert!(is_replaced(None, |nodes| nodes[3].role = Role::Master));
         assert!(!is_replaced(Some(1), |nodes| nodes[3].is_cordoned = true));
+        assert!(!is_replaced(Some(1), |nodes| nodes[3].is_local = true));
         assert!(!is_replaced(Some(1), |nodes| nodes[3].is_replaceable = false));
         assert!(!is_replaced(Some(1), |nodes| nodes[4].is_being_replaced = true));
         for age in [None, Some(1)] {
@@ -342,10 +351,14 @@ mod tests {
         let mut nodes = cluster(2, &[]);
         nodes[0].is_being_replaced = true;
         nodes[3].is_being_replaced = true;
-        for (node, expected) in [("nodes-1", false), ("nodes-4", false), ("nodes-5", true), ("old-1", true)] {
+        nodes[1].is_being_replaced = true;
+        nodes[1].is_local = true;
+        for (node, expected) in
+            [("nodes-1", false), ("nodes-2", true), ("nodes-4", false), ("nodes-5", true), ("old-1", true)]
+        {
             let path = ResourcePath::machine(&"here".parse().unwrap(), &node.parse().unwrap());
             let step = Step::new(Action::Remove { path }, StepReason::Replaced);
-            assert_eq!(needs_approval(&step, &nodes), expected, "{node}");
+            assert_eq!(needs_approval(&step, &nodes, &ScalingLog::default()), expected, "{node}");
         }
     }
 }

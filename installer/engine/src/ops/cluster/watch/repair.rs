@@ -1,11 +1,12 @@
 //! Carries out one repair, within the policy's limits.
 
-use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role};
-use castrum_planner::lock::{RepairLog, StateChange};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
+use castrum_planner::lock::{ClusterState, RepairLog, StateChange};
 use castrum_planner::plan::Action;
 use castrum_provider::PowerState;
 
-use super::{hold, policy, software_hold, watched_nodes};
+use super::observation::{hold, software_hold, watched_nodes};
+use super::policy;
 use crate::access::preview::Preview;
 use crate::change::approve::approve;
 use crate::change::check::CheckedPlan;
@@ -26,6 +27,13 @@ pub(super) enum Repair {
     Replace(NodeName),
     /// Restores the claims that a replacement has left without a volume.
     Restore,
+    AddNodes(Vec<NodeName>),
+    RemoveNodes {
+        nodes: Vec<NodeName>,
+        decided_at: Timestamp,
+    },
+    /// Begins or continues the OS update of a batch.
+    UpdateOs(Vec<NodeName>),
 }
 
 impl Repair {
@@ -80,7 +88,7 @@ impl Repair {
             let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
             let software = result.errors.iter().map(Error::summary);
             let causes = platform.chain(software).take(1).collect();
-            return Err(Error { causes, ..Error::new(class, "the repair did not complete") });
+            return Err(Error { causes, ..Error::new(class, "the run did not complete") });
         }
 
         let mut log = result.record.state.repairs().clone();
@@ -89,9 +97,39 @@ impl Repair {
         Ok(Some(match self {
             Self::Software => "repaired the software".to_owned(),
             Self::Restore => "restored the lost volumes".to_owned(),
+            Self::AddNodes(nodes) => format!("added {} for unschedulable pods", nodes.join(", ")),
+            Self::RemoveNodes { nodes, .. } => format!("removed the unneeded {}", nodes.join(", ")),
+            Self::UpdateOs(nodes) => format!("updated the OS of {}", nodes.join(", ")),
             _ if created.is_empty() => "repaired the cluster".to_owned(),
             _ => format!("replaced {}", created.join(", ")),
         }))
+    }
+
+    fn state_change(&self, state: &ClusterState) -> Option<StateChange> {
+        let mut scaling = state.scaling().clone();
+        match self {
+            Self::Platform | Self::Software | Self::Restore => None,
+            Self::Replace(node) => {
+                Some(StateChange::MarkForReplacement { node: node.clone(), requested: true })
+            }
+            Self::AddNodes(nodes) => {
+                for node in nodes {
+                    scaling.add(node);
+                }
+                Some(StateChange::SetScaling(scaling))
+            }
+            Self::RemoveNodes { nodes, decided_at } => {
+                for node in nodes {
+                    scaling.remove(node, *decided_at);
+                }
+                Some(StateChange::SetScaling(scaling))
+            }
+            Self::UpdateOs(nodes) => {
+                let mut log = state.os_updates().clone();
+                log.begin(nodes);
+                Some(StateChange::SetOsUpdates(log))
+            }
+        }
     }
 
     /// If volumes that are already lost may not be restored, the plan leaves them out. Their node is still worth a new machine.
@@ -99,8 +137,8 @@ impl Repair {
         let policy = &operation.context.blueprint.watch;
         let plan = async |allows_restores| {
             let mut record = operation.context.existing_record()?;
-            if let Self::Replace(node) = self {
-                record.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+            if let Some(change) = self.state_change(&record.state) {
+                record.state.apply(change);
             }
             let goal = if *self == Self::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
             Box::pin(checked_plan(
@@ -110,8 +148,21 @@ impl Repair {
             .await
         };
 
-        let checked = plan(policy.max_backup_age_seconds.is_some()).await?;
-        let report = &checked.plan().report;
+        let is_repair = !matches!(self, Self::AddNodes(_) | Self::RemoveNodes { .. } | Self::UpdateOs(_));
+        let checked = plan(is_repair && policy.max_backup_age_seconds.is_some()).await?;
+        let Plan { report, preview, .. } = checked.plan();
+
+        // Only a dead machine justifies a loss.
+        let scaling = preview.desired.state.scaling();
+        let is_shrinking =
+            preview.removals().iter().filter_map(ResourcePath::node).any(|node| scaling.is_leaving(&node));
+        if let Some(loss) = report.data_loss.losses.first().filter(|_| is_shrinking || !is_repair) {
+            return Err(Error::refused(format!("the change would lose {loss}")));
+        }
+        if !is_repair {
+            return Ok(checked);
+        }
+
         let Some(obstacle) = policy::data_obstacle(&report.data_loss, policy, report.now) else {
             return Ok(checked);
         };
@@ -129,7 +180,7 @@ impl Repair {
     }
 }
 
-/// The nodes that get a new machine.
+/// The nodes that get a new machine in place of a lost one.
 fn new_machines(plan: &Plan<'_>) -> Vec<NodeName> {
     let desired = &plan.preview.desired;
     let created = plan.report.forecast.steps().filter_map(|step| match &step.action {
@@ -139,12 +190,17 @@ fn new_machines(plan: &Plan<'_>) -> Vec<NodeName> {
         _ => None,
     });
     created
+        .filter(|node| !desired.state.scaling().is_joining(node))
         .filter(|node| desired.nodes.get(node).is_some_and(|node| !desired.is_existing_host(node)))
         .collect()
 }
 
 pub(super) fn save_log(context: &Context, log: RepairLog) -> Result<(), Error> {
-    Ok(context.project.update_state(|record| record.state.apply(StateChange::SetRepairs(log)))?)
+    save(context, StateChange::SetRepairs(log))
+}
+
+pub(super) fn save(context: &Context, change: StateChange) -> Result<(), Error> {
+    Ok(context.project.update_state(|record| record.state.apply(change))?)
 }
 
 /// Cuts the power of a machine, and fails unless its provider then reports it as off.

@@ -1,0 +1,86 @@
+//! Decides which nodes to add for unschedulable pods, and which nodes are not needed. This crate does no I/O and reads no clock.
+//!
+//! The rules and annotations are those of upstream's Cluster Autoscaler, with its defaults:
+//! <https://github.com/kubernetes/autoscaler/blob/master/cluster-autoscaler/FAQ.md>.
+
+mod pods;
+mod scale_down;
+mod scale_up;
+mod simulation;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_model::names::{GroupName, NodeName, Timestamp};
+use castrum_model::volumes::Resources;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde::{Deserialize, Serialize};
+
+pub use pods::is_unschedulable;
+use simulation::Simulation;
+
+/// The cluster's objects. Tenants write many of them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Objects {
+    pub nodes: Vec<Node>,
+    pub pods: Vec<Pod>,
+    pub daemon_sets: Vec<DaemonSet>,
+    pub budgets: Vec<PodDisruptionBudget>,
+    pub namespaces: Vec<Namespace>,
+    pub claims: Vec<PersistentVolumeClaim>,
+    pub volumes: Vec<PersistentVolume>,
+    pub storage_classes: Vec<StorageClass>,
+}
+
+/// A group with `autoscale`.
+#[derive(Debug, Clone)]
+pub struct Group {
+    pub name: GroupName,
+    pub min: usize,
+    pub moves_volumes: bool,
+    /// The allocatable resources of a new node.
+    pub allocatable: Resources,
+    /// The current nodes, including those that boot.
+    pub members: BTreeMap<NodeName, Member>,
+    /// The nodes that may be added, in order, each with the labels and taints that it would get.
+    pub spare_nodes: Vec<(NodeName, Node)>,
+    /// Whether the group must not grow now, after a failure.
+    pub is_paused: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Member {
+    /// The expected Node of a new machine. It stands in until the real one accepts pods.
+    pub booting: Option<Node>,
+    pub has_local_volumes: bool,
+    /// Whether the previous decision found the node unneeded. Such nodes are examined first, so that their timers keep running.
+    pub was_unneeded: bool,
+}
+
+/// Pods and Nodes are those of the [`Objects`].
+#[derive(Debug, Default)]
+pub struct Decision<'a> {
+    /// The nodes to add, each with the pods that it is for.
+    pub additions: BTreeMap<&'a NodeName, Vec<&'a Pod>>,
+    /// The unschedulable pods that get no new node, each with the reason.
+    pub unhelped: Vec<(&'a Pod, String)>,
+    /// The nodes that could all leave together.
+    pub unneeded: BTreeSet<NodeName>,
+    /// The underused nodes that must stay, each with the reason.
+    pub kept: Vec<(&'a Node, String)>,
+}
+
+pub fn decide<'a>(objects: &'a Objects, groups: &'a [Group], now: Timestamp) -> Decision<'a> {
+    let daemon_pods = pods::daemon_templates(&objects.daemon_sets);
+    let mut simulation = Simulation::new(objects, groups, &daemon_pods);
+
+    let mut decision = Decision::default();
+    let placed = scale_up::place_pending_pods(&mut simulation, objects, groups, now, &mut decision);
+    scale_down::find_unneeded_nodes(&mut simulation, objects, groups, &placed, &mut decision);
+    decision
+}

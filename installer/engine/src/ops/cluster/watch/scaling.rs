@@ -1,0 +1,344 @@
+//! Gives the autoscaler its input, and turns its decisions into timers, events and runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use castrum_autoscaler::{Decision, Group, Member, Objects, decide};
+use castrum_config::blueprint::{self, NodeKind};
+use castrum_kube_api::keys::NODE_LABEL;
+use castrum_kube_api::scheduling::{allocatable, is_node_ready, label};
+use castrum_model::names::{Digest, GroupName, NodeName, Role, Timestamp};
+use castrum_model::resource::{PowerState, Size};
+use castrum_model::status::Phase;
+use castrum_model::volumes::Resources;
+use castrum_planner::lock::{JoiningNode, LeavingNode, ScalingLog, StateChange};
+use castrum_software::kubernetes::autoscaling::{read_objects, record_event, unschedulable_pods};
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use kube::Resource as _;
+use tokio::time::sleep;
+
+use super::WatchAlert;
+use super::observation::Observation;
+use super::repair::{Repair, save};
+use crate::access::kubernetes::kubernetes;
+use crate::access::preview::Preview;
+use crate::change::data_loss::observe_volumes;
+use crate::change::volume_moves::planned_node;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::project::context::Context;
+
+/// The file in the work directory that stands in for the API of a simulated cluster. It has [`Objects`] as JSON.
+const SIMULATED_OBJECTS_FILE: &str = "objects.json";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_WAKE_DELAY: Duration = Duration::from_mins(1);
+/// The API deletes an event after an hour, so a lasting condition is reported again.
+const EVENT_REPEAT_MS: u64 = 30 * 60_000;
+const MAX_EVENTS_PER_PASS: usize = 50;
+/// The kubelet's default for `maxPods`.
+const MAX_PODS: u64 = 110;
+
+/// The memory of one process. The timers are in the state.
+#[derive(Default)]
+pub(super) struct Autoscaler {
+    /// When each event was sent, by the object's UID and the note.
+    sent: BTreeMap<(Option<String>, String), Timestamp>,
+    /// The UIDs of the unschedulable pods that have already caused a pass.
+    known_pods: BTreeSet<String>,
+    /// Grows while early passes add no node, so that a tenant's pods cannot keep the providers' APIs busy.
+    wake_delay: Duration,
+    /// The Nodes of the removal in progress, and when it was decided.
+    leaving: Vec<ObjectReference>,
+    decided_at: Timestamp,
+}
+
+struct Event {
+    object: ObjectReference,
+    reason: &'static str,
+    note: String,
+}
+
+impl Autoscaler {
+    pub(super) async fn await_unschedulable_pod(&mut self, context: &Context) {
+        if !context.has_kubernetes_api() || scaled_groups(context).next().is_none() {
+            return std::future::pending().await;
+        }
+
+        // The pass reports an API that does not answer.
+        let Ok(cluster) = kubernetes(context).await else { return std::future::pending().await };
+        let delay = std::mem::take(&mut self.wake_delay);
+        sleep(delay).await;
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let pods = unschedulable_pods(&cluster.client).await.unwrap_or_default();
+            if pods.iter().any(|pod| !self.known_pods.contains(pod)) {
+                self.known_pods = pods.into_iter().collect();
+                self.wake_delay = (delay * 2).clamp(POLL_INTERVAL, MAX_WAKE_DELAY);
+                return;
+            }
+        }
+    }
+
+    /// Returns the addition or the removal that is due. Nodes are removed only while the platform `is_intact`.
+    pub(super) async fn decide(
+        &mut self,
+        context: &Context,
+        observation: &Observation,
+        is_intact: bool,
+    ) -> Result<Option<Repair>, Error> {
+        if scaled_groups(context).next().is_none() {
+            return Ok(None);
+        }
+        let Observation { record, preview, plan, .. } = observation;
+        let objects = objects(context).await?;
+        let volumes = observe_volumes(context, &preview.desired).await;
+        let volumes =
+            volumes.ok_or_else(|| Error::new(ErrorClass::Platform, "the volumes cannot be listed"))?;
+        let volume_nodes = volumes.into_iter().filter_map(|volume| volume.node).collect();
+
+        let mut log = record.state.scaling().clone();
+        let source = GroupSource { preview, objects: &objects, volume_nodes, now: plan.now };
+        let groups: Vec<_> =
+            scaled_groups(context).map(|(name, group)| source.group(name, group, &mut log)).collect();
+        let decision = decide(&objects, &groups, plan.now);
+
+        log.observe_unneeded(&if is_intact { decision.unneeded.clone() } else { BTreeSet::new() }, plan.now);
+        let due = if decision.additions.is_empty() {
+            due_removals(context, &groups, &log, plan.now)
+        } else {
+            Vec::new()
+        };
+        save(context, StateChange::SetScaling(log))?;
+
+        let is_due = |node: &&Node| due.iter().any(|name| label(node, NODE_LABEL) == Some(name.as_str()));
+        self.leaving = objects.nodes.iter().filter(is_due).map(|node| node.object_ref(&())).collect();
+        self.decided_at = plan.now;
+        let events = self.events(&decision);
+        self.send(context, events).await;
+
+        if !decision.additions.is_empty() {
+            self.wake_delay = Duration::ZERO;
+            return Ok(Some(Repair::AddNodes(decision.additions.into_keys().cloned().collect())));
+        }
+        Ok((!due.is_empty()).then_some(Repair::RemoveNodes { nodes: due, decided_at: plan.now }))
+    }
+
+    /// Delays the next attempt, and returns a sentence about the failure.
+    pub(super) async fn record_failure(
+        &mut self,
+        context: &Context,
+        repair: &Repair,
+        error: &Error,
+    ) -> Result<String, Error> {
+        let cause = error.summary();
+        let mut log = context.existing_record()?.state.scaling().clone();
+        let (verb, nodes) = match repair {
+            Repair::AddNodes(nodes) => ("add", nodes.as_slice()),
+            Repair::RemoveNodes { nodes, .. } => ("remove", nodes.as_slice()),
+            _ => return Ok(cause),
+        };
+        for node in nodes {
+            match repair {
+                Repair::AddNodes(_) => log.record_failure(node, &cause, self.decided_at),
+                _ => log.postpone_removal(node, self.decided_at),
+            }
+        }
+        save(context, StateChange::SetScaling(log))?;
+
+        let failed = |object| Event { object, reason: "ScaleDownFailed", note: cause.clone() };
+        let events = std::mem::take(&mut self.leaving).into_iter().map(failed).collect();
+        self.send(context, events).await;
+        Ok(format!("failed to {verb} {}: {cause}", nodes.join(", ")))
+    }
+
+    /// The reasons are those of upstream's Cluster Autoscaler, except `ScaleDownBlocked`.
+    fn events(&self, decision: &Decision<'_>) -> Vec<Event> {
+        let mut events = Vec::new();
+        for object in self.leaving.iter().cloned() {
+            let note =
+                "the node leaves, because it is less than half full and its pods fit elsewhere".to_owned();
+            events.push(Event { object, reason: "ScaleDown", note });
+        }
+        for (node, pod) in
+            decision.additions.iter().flat_map(|(node, pods)| pods.iter().map(move |pod| (node, pod)))
+        {
+            let note = format!("{node} is added, because the pod fits on no other node");
+            events.push(Event { object: pod.object_ref(&()), reason: "TriggeredScaleUp", note });
+        }
+        for (node, reason) in &decision.kept {
+            let note = format!("the underused node stays, because {reason}");
+            events.push(Event { object: node.object_ref(&()), reason: "ScaleDownBlocked", note });
+        }
+        for (pod, reason) in &decision.unhelped {
+            let note = format!("no node is added, because {reason}");
+            events.push(Event { object: pod.object_ref(&()), reason: "NotTriggerScaleUp", note });
+        }
+        events
+    }
+
+    /// Only logs a failure, because no decision depends on an event.
+    async fn send(&mut self, context: &Context, mut events: Vec<Event>) {
+        let now = self.decided_at;
+        let key = |event: &Event| (event.object.uid.clone(), event.note.clone());
+        self.sent.retain(|_, sent_at| now.since(*sent_at) < EVENT_REPEAT_MS);
+        events.retain(|event| !self.sent.contains_key(&key(event)));
+        events.truncate(MAX_EVENTS_PER_PASS);
+        if events.is_empty() || !context.has_kubernetes_api() {
+            return;
+        }
+
+        let Ok(cluster) = kubernetes(context).await else { return };
+        for event in events {
+            self.sent.insert(key(&event), now);
+            if let Err(error) = record_event(&cluster.client, &event.object, event.reason, &event.note).await
+            {
+                tracing::debug!(%error, "failed to record an event");
+            }
+        }
+    }
+}
+
+fn scaled_groups(context: &Context) -> impl Iterator<Item = (&GroupName, &blueprint::Group)> {
+    context.blueprint.groups.iter().filter(|(_, group)| group.autoscale.is_some())
+}
+
+async fn objects(context: &Context) -> Result<Objects, Error> {
+    if context.has_kubernetes_api() {
+        return Ok(read_objects(&kubernetes(context).await?.client).await?);
+    }
+    match std::fs::read(context.project.work_dir().join(SIMULATED_OBJECTS_FILE)) {
+        Ok(json) => serde_json::from_slice(&json).with_class(ErrorClass::Other),
+        Err(_) => Ok(Objects::default()),
+    }
+}
+
+/// As many of the nodes whose time has come as may be unavailable at once.
+fn due_removals(context: &Context, groups: &[Group], log: &ScalingLog, now: Timestamp) -> Vec<NodeName> {
+    let due = groups.iter().flat_map(|group| {
+        let autoscale = context.blueprint.groups[&group.name].autoscale;
+        let delay = autoscale.map_or(u32::MAX, |autoscale| autoscale.remove_after_seconds);
+        group.members.keys().filter(move |node| log.is_removal_due(node, delay, now))
+    });
+    due.take(context.blueprint.limits.max_unavailable as usize).cloned().collect()
+}
+
+/// Describes groups to the autoscaler.
+struct GroupSource<'a> {
+    preview: &'a Preview,
+    objects: &'a Objects,
+    volume_nodes: BTreeSet<NodeName>,
+    now: Timestamp,
+}
+
+impl GroupSource<'_> {
+    fn group(&self, name: &GroupName, group: &blueprint::Group, log: &mut ScalingLog) -> Group {
+        let Preview { desired, observed, .. } = self.preview;
+        let members = desired.nodes.iter().filter(|(_, node)| node.group == *name).map(|(name, node)| {
+            let member = Member {
+                booting: is_new(self.preview, name, self.now).then(|| planned_node(name, node).to_node(name)),
+                has_local_volumes: self.volume_nodes.contains(name),
+                was_unneeded: log.is_unneeded(name),
+            };
+            (name.clone(), member)
+        });
+        let members: BTreeMap<_, _> = members.collect();
+
+        let spare = desired.spare_nodes.iter();
+        let spare =
+            spare.filter(|(_, node)| node.group == *name && !observed.resources.contains_key(&node.machine));
+        let mut spare_nodes: Vec<_> =
+            spare.map(|(name, node)| (name.clone(), planned_node(name, node).to_node(name))).collect();
+        // The names are sorted as text, in which 10 precedes 2.
+        spare_nodes.sort_by_key(|(name, _)| name.as_str().len());
+
+        // Without the memory of a real node's size, a wrong estimate would add a node again after each removal.
+        let settings = Digest::of_json(&(group.size, &group.settings, &group.site));
+        let is_member = |node: &&Node| label(node, NODE_LABEL).is_some_and(|name| members.contains_key(name));
+        if let Some(node) = self.objects.nodes.iter().filter(is_member).find(|node| is_node_ready(node)) {
+            log.set_allocatable(name, settings.clone(), allocatable(node));
+        }
+
+        Group {
+            name: name.clone(),
+            min: group.autoscale.map_or(0, |autoscale| autoscale.min as usize),
+            moves_volumes: group.autoscale.is_some_and(|autoscale| autoscale.moves_volumes),
+            allocatable: log
+                .allocatable(name, &settings)
+                .unwrap_or_else(|| estimated_allocatable(group.size)),
+            is_paused: log.pause_cause(name, self.now).is_some(),
+            members,
+            spare_nodes,
+        }
+    }
+}
+
+/// The kernel, the OS and the kubelet's eviction thresholds take a part of the memory and the disk.
+fn estimated_allocatable(size: Size) -> Resources {
+    Resources {
+        cpu_millis: u64::from(size.cpus) * 1000,
+        memory_bytes: (size.memory_mib << 20) / 10 * 9,
+        disk_bytes: (size.disk_gib << 30) / 10 * 8,
+        pods: MAX_PODS,
+    }
+}
+
+/// Whether the node has a running machine that may still be booting or installing.
+fn is_new(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
+    let Preview { desired, observed, .. } = preview;
+    let seconds = u64::from(desired.limits.boot_seconds) + u64::from(desired.limits.ready_seconds);
+    let machine = desired.nodes.get(name).and_then(|node| observed.machine(&node.machine));
+    machine.is_some_and(|machine| {
+        machine.power != PowerState::Off && now.since(machine.created_at) < seconds * 1000
+    })
+}
+
+/// Whether an agent, which need not be declared, reports all its components as healthy.
+fn is_healthy(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
+    let Preview { desired, observed, .. } = preview;
+    observed.recent_heartbeat(name, &desired.limits, now).is_some_and(|heartbeat| {
+        let phase = |component| heartbeat.status.components.get(component).map(|status| status.phase);
+        desired
+            .components(NodeKind::from(Role::Agent))
+            .iter()
+            .all(|component| phase(component) == Some(Phase::Healthy))
+    })
+}
+
+/// Records the outcome of earlier additions and removals, whether their runs have ended or were killed.
+pub(super) fn end_changes(context: &Context, observation: &Observation) -> Result<(), Error> {
+    let Observation { record, preview, plan, .. } = observation;
+    let has_machine =
+        |name: &NodeName| preview.observed.machine_paths().any(|path| path.name == name.as_str());
+    let mut log = record.state.scaling().clone();
+
+    let leaving = |name: &NodeName| match (has_machine(name), is_healthy(preview, name, plan.now)) {
+        (false, _) => LeavingNode::Deleted,
+        (true, true) => LeavingNode::Healthy,
+        (true, false) => LeavingNode::Unhealthy,
+    };
+    log.end_removals(leaving, plan.now);
+
+    let joining = |name: &NodeName| {
+        if has_machine(name) && is_healthy(preview, name, plan.now) {
+            JoiningNode::Healthy
+        } else if is_new(preview, name, plan.now) {
+            JoiningNode::Booting
+        } else {
+            JoiningNode::Failed
+        }
+    };
+    log.end_additions(joining, plan.now);
+    save(context, StateChange::SetScaling(log))
+}
+
+pub(super) fn alerts<'a>(
+    context: &'a Context,
+    observation: &'a Observation,
+) -> impl Iterator<Item = (WatchAlert, String)> {
+    scaled_groups(context).filter_map(|(name, _)| {
+        let cause = observation.record.state.scaling().pause_cause(name, observation.plan.now)?;
+        Some((
+            WatchAlert::ScalingFailed(name.clone()),
+            format!("the group {name} has failed to grow: {cause}"),
+        ))
+    })
+}

@@ -1,0 +1,52 @@
+//! Reads the input of the autoscaler, and records its decisions as events.
+
+use castrum_autoscaler::{Objects, is_unschedulable};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use kube::Client;
+use kube::api::ListParams;
+use kube::runtime::events::{Event, EventType, Recorder};
+
+use super::ext::{ApiExt as _, ClientExt as _};
+use crate::Error;
+
+/// The API refuses a note of more than 1 kB.
+const MAX_NOTE_CHARS: usize = 1000;
+
+/// Lists the pods before the Nodes, so that the Node of every pod is known.
+pub async fn read_objects(client: &Client) -> Result<Objects, Error> {
+    let live = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
+    let pods = client.all().list_with(live).await?;
+
+    Ok(Objects {
+        pods,
+        nodes: client.all().list_all().await?,
+        daemon_sets: client.all().list_all().await?,
+        budgets: client.all().list_all().await?,
+        namespaces: client.all().list_all().await?,
+        claims: client.all().list_all().await?,
+        volumes: client.all().list_all().await?,
+        storage_classes: client.all().list_all().await?,
+    })
+}
+
+/// The UIDs of the pods for which the scheduler has found no node.
+pub async fn unschedulable_pods(client: &Client) -> Result<Vec<String>, Error> {
+    let unbound = client.all::<Pod>().list_with(ListParams::default().fields("spec.nodeName=")).await?;
+    Ok(unbound.into_iter().filter(is_unschedulable).filter_map(|pod| pod.metadata.uid).collect())
+}
+
+pub async fn record_event(
+    client: &Client,
+    object: &ObjectReference,
+    reason: &str,
+    note: &str,
+) -> Result<(), Error> {
+    let event = Event {
+        type_: EventType::Normal,
+        reason: reason.to_owned(),
+        action: "Autoscaling".to_owned(),
+        note: Some(note.chars().filter(char::is_ascii).take(MAX_NOTE_CHARS).collect()),
+        secondary: None,
+    };
+    Ok(Recorder::new(client.clone(), "castrum-watch".into()).publish(&event, object).await?)
+}

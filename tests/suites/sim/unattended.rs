@@ -1,0 +1,378 @@
+//! `watch` runs a simulated cluster for days, under random load, failures, killed passes and a colleague's applies.
+//!
+//! The engine, the state and the node agents are the real ones. This test stands in for Kubernetes and its scheduler.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use castrum_config::document::VariableInputs;
+use castrum_engine::cancel::Cancel;
+use castrum_engine::ops::{
+    self, ApplyOptions, Confirmation, Context, Error, Frontend, Notifier, Report, StateLocation, Watch,
+    WatchPass,
+};
+use castrum_model::names::{NodeName, ResourceKind, Timestamp};
+use castrum_provider_sim::{EPOCH, Sim, World, runtime};
+use castrum_tests::simulation::rng::SeededRng;
+use serde_json::{Value, json};
+
+const MINUTE_MS: u64 = 60_000;
+const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+const BUDGET: usize = 2;
+/// The provider has no capacity for the largest load.
+const MACHINE_QUOTA: u64 = 8;
+const NODE_MILLICPUS: u64 = 2000;
+/// The directory of the keyring's key. Only a new process can get another one.
+const DIRECTORY_VARIABLE: &str = "CASTRUM_SIMULATION_DIR";
+
+#[test]
+fn two_days_unattended() {
+    simulate("two_days_unattended", 2);
+}
+
+#[test]
+#[ignore = "make test-soak"]
+fn thirty_days_unattended() {
+    simulate("thirty_days_unattended", 30);
+}
+
+fn simulate(test: &str, days: u64) {
+    let Some(dir) = std::env::var_os(DIRECTORY_VARIABLE) else {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut command = Command::new(std::env::current_exe().expect("this program"));
+        command.args(["--include-ignored", "--nocapture", "--exact", &format!("unattended::{test}")]);
+        let output = command.env(DIRECTORY_VARIABLE, dir.path()).env("XDG_CONFIG_HOME", dir.path()).output();
+        let output = output.expect("the test starts");
+        println!("{}", String::from_utf8_lossy(&output.stdout));
+        return assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    };
+
+    let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    let mut cluster = Cluster::create(dir.into(), seed);
+    for number in 0.. {
+        if cluster.now.since(EPOCH) >= days * DAY_MS {
+            break;
+        }
+        cluster.cause_event(number);
+        cluster.settle();
+        let pause = cluster.rng.below(8 * 60);
+        cluster.pass_time(pause);
+    }
+
+    // A day brings back the budget.
+    cluster.pods.clear();
+    cluster.pass_time(25 * 60);
+    cluster.settle();
+    cluster.assert_converged();
+    println!("{:?}", cluster.actions);
+    for action in ["added", "removed", "replaced", "updated"] {
+        assert!(cluster.actions.contains_key(action), "no pass {action} a node");
+    }
+}
+
+/// Approves everything, so only the engine's own policy limits `watch`.
+struct Approver;
+
+impl Notifier for Approver {
+    fn note(&self, _: &str) {}
+}
+
+impl Frontend for Approver {
+    fn report(&self, _: Report<'_>) {}
+
+    fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn cancellation(&self) -> Cancel {
+        Cancel::new().1
+    }
+}
+
+struct Pod {
+    millicpus: u64,
+    node: Option<NodeName>,
+}
+
+struct Cluster {
+    dir: PathBuf,
+    rng: SeededRng,
+    watch: Watch,
+    now: Timestamp,
+    min: u64,
+    max: u64,
+    pods: Vec<Pod>,
+    /// The incarnation of each node's machine.
+    machines: BTreeMap<NodeName, String>,
+    /// The machines that this test has broken or deleted, until they work again or are replaced.
+    broken: BTreeMap<NodeName, String>,
+    replacements: Vec<Timestamp>,
+    /// The machine with the database's volume.
+    database: Option<(NodeName, String)>,
+    /// How often the passes have reported each verb.
+    actions: BTreeMap<String, usize>,
+}
+
+impl Cluster {
+    fn create(dir: PathBuf, seed: u64) -> Self {
+        let mut cluster = Self {
+            dir,
+            rng: SeededRng::new(seed),
+            watch: Watch::default(),
+            now: EPOCH,
+            min: 1,
+            max: 5,
+            pods: Vec::new(),
+            machines: BTreeMap::new(),
+            broken: BTreeMap::new(),
+            replacements: Vec::new(),
+            database: None,
+            actions: BTreeMap::new(),
+        };
+        cluster.apply();
+
+        let releases: Value = serde_json::from_slice(&cluster.read("releases.json")).expect("JSON");
+        let node: NodeName =
+            serde_json::from_value(releases["volumes"]["db"]["node"].clone()).expect("a node");
+        assert_eq!(node.as_str(), "auto-1");
+        cluster.database = Some((node.clone(), cluster.machines[&node].clone()));
+        cluster
+    }
+
+    fn blueprint(&self) -> PathBuf {
+        self.dir.join("cluster.yaml")
+    }
+
+    fn read(&self, file: &str) -> Vec<u8> {
+        fs::read(self.dir.join(".castrum").join(file)).expect("the file exists")
+    }
+
+    fn apply(&mut self) {
+        let blueprint = json!({
+            "apiVersion": "castrum/v1",
+            "name": "unattended",
+            "sites": { "here": { "provider": "sim", "settings": { "machines": MACHINE_QUOTA } } },
+            "groups": {
+                "masters": { "role": "master", "count": 3 },
+                "auto": { "role": "agent", "autoscale": { "min": self.min, "max": self.max, "moveVolumes": true } },
+                "fixed": { "role": "agent" },
+            },
+            "software": { "db": { "chart": "castrum/postgresql", "values": { "storage": "1Gi" } } },
+            "watch": { "maxReplacementsPerDay": BUDGET, "osUpdates": { "schedule": "0 3 1,8,15,22,29 * *", "duration": "12h" } },
+        });
+        fs::write(self.blueprint(), format!("{blueprint:#}")).expect("the file is written");
+
+        let context =
+            Context::load(&self.blueprint(), &VariableInputs::default()).expect("a valid blueprint");
+        let apply = Box::pin(ops::apply(&context, &Approver, ApplyOptions::default()));
+        let result = runtime().expect("a runtime").block_on(apply).expect("a plan");
+        assert_eq!(result.run.failure, None, "{:?}", result.run.outcome.plan.failures);
+        self.observe();
+    }
+
+    /// Loads the simulated machines, and saves them afterwards.
+    fn with_world<T>(&self, work: impl AsyncFnOnce(&Arc<World>) -> T) -> T {
+        let state: Value = serde_json::from_slice(&self.read("state.json")).expect("JSON");
+        let world = World::new(serde_json::from_value(state["pins"]["cluster_id"].clone()).expect("an ID"));
+        let settings = [("state".to_owned(), json!(self.dir.join(".castrum/world.json")))].into();
+        runtime().expect("a runtime").block_on(async move {
+            let _site =
+                Sim::new(&world, "here".parse().expect("a name"), &settings).expect("the world is loaded");
+            work(&world).await
+        })
+    }
+
+    fn pass_time(&mut self, minutes: u64) {
+        self.now = self.with_world(async |world| {
+            world.clock().sleep_until(world.now().plus(minutes * MINUTE_MS)).await;
+            world.audit();
+            world.now()
+        });
+    }
+
+    fn cause_event(&mut self, number: u64) {
+        match number % 5 {
+            0 | 3 => {
+                let count = self.rng.below(14) + if number == 0 { 8 } else { 0 };
+                self.pods.truncate(count.try_into().expect("a small number"));
+                while (self.pods.len() as u64) < count {
+                    self.pods.push(Pod { millicpus: 200 + 100 * self.rng.below(12), node: None });
+                }
+            }
+            2 if self.broken.is_empty() => {
+                self.min = self.rng.below(3);
+                self.max = 3 + self.rng.below(3);
+                self.apply();
+            }
+            _ => self.break_machine(),
+        }
+    }
+
+    /// One master at most is broken, and the database's machine is never lost.
+    fn break_machine(&mut self) {
+        let is_master = |node: &NodeName| node.as_str().starts_with("masters");
+        let has_broken_master = self.broken.keys().any(is_master);
+        let candidates = self.machines.iter().filter(|(node, _)| {
+            !(is_master(node) && has_broken_master)
+                && self.database.as_ref().is_none_or(|(own, _)| own != *node)
+        });
+        let candidates: Vec<_> = candidates.collect();
+        let (node, incarnation) = self.rng.pick(&candidates);
+
+        let is_lost = self.replacements.is_empty() || self.rng.below(3) > 0;
+        self.with_world(async |world| if is_lost { world.lose(node) } else { world.hang(node) });
+        if is_lost {
+            self.broken.insert(node.clone(), incarnation.clone());
+        }
+        println!("{}: {node} {}", self.time(), if is_lost { "is lost" } else { "hangs" });
+    }
+
+    fn time(&self) -> String {
+        let minutes = self.now.since(EPOCH) / MINUTE_MS;
+        format!("day {} {:02}:{:02}", minutes / (24 * 60), minutes / 60 % 24, minutes % 60)
+    }
+
+    /// Runs passes under constant load until three in a row do nothing, or the provider's lack of capacity is clear.
+    fn settle(&mut self) {
+        let mut quiet = 0;
+        let mut failures = 0;
+        let mut has_removed = false;
+        for _ in 0..60 {
+            let Some(pass) = self.pass() else { continue };
+            for action in &pass.actions {
+                println!("{}: {action}", self.time());
+                let verb = action.split(' ').next().expect("a verb");
+                *self.actions.entry(verb.to_owned()).or_default() += 1;
+
+                assert!(!(has_removed && verb == "added"), "the group oscillates");
+                has_removed |= verb == "removed";
+                failures += usize::from(verb == "failed");
+            }
+
+            quiet = if pass.actions.is_empty() { quiet + 1 } else { 0 };
+            if quiet == 3 || failures == 2 {
+                return;
+            }
+            self.pass_time(6);
+        }
+        panic!("the cluster does not settle");
+    }
+
+    /// `None` if the process was killed.
+    fn pass(&mut self) -> Option<WatchPass> {
+        self.schedule();
+        let location = StateLocation::of_blueprint(&self.blueprint(), &VariableInputs::default());
+        let context = location.and_then(|location| location.load()).expect("the inputs");
+        let lifetime = if self.rng.below(8) == 0 {
+            Duration::from_secs(self.rng.below(90))
+        } else {
+            Duration::from_hours(24)
+        };
+
+        let pass = Box::pin(self.watch.pass(&context, &Approver));
+        let pass =
+            runtime().expect("a runtime").block_on(async { tokio::time::timeout(lifetime, pass).await }).ok();
+        if pass.is_none() {
+            println!("{}: killed", self.time());
+            self.watch = Watch::default();
+        }
+        self.observe();
+        pass
+    }
+
+    /// Looks at the provider's machines, and checks the invariants.
+    fn observe(&mut self) {
+        let (paths, joined, audit) =
+            self.with_world(async |world| (world.resources(), world.joined_nodes(), world.audit()));
+        assert_eq!(audit.duplicates, BTreeMap::new());
+        let existing: BTreeSet<_> =
+            paths.iter().filter(|path| path.kind == ResourceKind::Machine).map(|path| &path.name).collect();
+        assert!(
+            existing.iter().filter(|name| name.starts_with("auto")).count() as u64 <= self.max,
+            "{existing:?}"
+        );
+
+        let earlier = std::mem::take(&mut self.machines);
+        self.machines = joined.into_iter().map(|(node, (incarnation, _))| (node, incarnation)).collect();
+        for (node, incarnation) in earlier.iter().filter(|(node, _)| node.as_str().starts_with("masters")) {
+            let is_kept = self.machines.get(node) == Some(incarnation);
+            assert!(is_kept || self.broken.contains_key(node), "the working {node} was deleted");
+        }
+        if let Some((node, incarnation)) = &self.database {
+            assert_eq!(self.machines.get(node), Some(incarnation), "the database is lost");
+        }
+
+        let is_replaced =
+            |node: &NodeName, old: &mut String| self.machines.get(node).is_some_and(|new| new != old);
+        let replaced = self.broken.extract_if(.., is_replaced).count();
+        self.replacements.extend(std::iter::repeat_n(self.now, replaced));
+        // A replacement that was killed joins a little after its budget was spent.
+        let recent = self.replacements.iter().filter(|at| self.now.since(**at) < DAY_MS - 30 * MINUTE_MS);
+        assert!(recent.count() <= BUDGET, "the budget is exceeded");
+    }
+
+    /// Puts each pending pod on the emptiest node, and writes the objects that the autoscaler reads.
+    fn schedule(&mut self) {
+        let is_ready =
+            |node: &&NodeName| !node.as_str().starts_with("masters") && !self.broken.contains_key(*node);
+        let mut free: BTreeMap<_, _> =
+            self.machines.keys().filter(is_ready).map(|node| (node.clone(), NODE_MILLICPUS)).collect();
+        for pod in &mut self.pods {
+            pod.node.take_if(|node| !free.contains_key(node));
+            if let Some(free) = pod.node.as_ref().and_then(|node| free.get_mut(node)) {
+                *free -= pod.millicpus;
+            }
+        }
+
+        // The largest pods go first, as in the autoscaler's trial.
+        let mut pending: Vec<_> = self.pods.iter_mut().filter(|pod| pod.node.is_none()).collect();
+        pending.sort_by_key(|pod| std::cmp::Reverse(pod.millicpus));
+        for pod in pending {
+            if let Some((node, free)) =
+                free.iter_mut().filter(|(_, free)| **free >= pod.millicpus).max_by_key(|(_, free)| **free)
+            {
+                *free -= pod.millicpus;
+                pod.node = Some(node.clone());
+            }
+        }
+
+        let status = json!({
+            "allocatable": { "cpu": format!("{NODE_MILLICPUS}m"), "memory": "2Gi", "pods": "110" },
+            "conditions": [{ "type": "Ready", "status": "True" }],
+        });
+        let nodes = free.keys().map(|node| {
+            json!({ "metadata": { "name": node, "labels": { "castrum.internal/node": node } }, "status": status })
+        });
+        let pods = self.pods.iter().map(|pod| {
+            let containers = json!([{ "resources": { "requests": { "cpu": format!("{}m", pod.millicpus) } } }]);
+            json!({
+                "metadata": { "name": "web", "namespace": "shop", "ownerReferences": [{ "kind": "ReplicaSet", "controller": true }] },
+                "spec": { "nodeName": pod.node, "containers": containers },
+                "status": { "conditions": [{ "type": "PodScheduled", "reason": "Unschedulable" }] },
+            })
+        });
+        let objects = json!({ "nodes": nodes.collect::<Value>(), "pods": pods.collect::<Value>() });
+        fs::write(self.dir.join(".castrum/objects.json"), objects.to_string()).expect("the file is written");
+    }
+
+    /// An orphan would have a step that deletes it.
+    fn assert_converged(&self) {
+        assert_eq!(self.broken, BTreeMap::new());
+        let scaled = self.machines.keys().filter(|node| node.as_str().starts_with("auto")).count() as u64;
+        assert_eq!(scaled, self.min.max(1), "{:?}", self.machines);
+
+        let context =
+            Context::load(&self.blueprint(), &VariableInputs::default()).expect("a valid blueprint");
+        let plan = Box::pin(ops::plan(&context, &Approver, ApplyOptions::default()));
+        let plan = runtime().expect("a runtime").block_on(plan).expect("a plan");
+        assert!(
+            !plan.has_differences(),
+            "{:?}",
+            plan.forecast.steps().map(|step| &step.id).collect::<Vec<_>>()
+        );
+    }
+}
