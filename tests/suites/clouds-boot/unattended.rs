@@ -129,7 +129,9 @@ fn await_watch(cloud: &BootedCloud, description: &str, is_done: impl Fn() -> boo
 }
 
 fn await_event(cloud: &BootedCloud, reason: &str, text: &str) {
-    let line = format!("get events --field-selector=reason={reason}");
+    let line = format!(
+        "get events --all-namespaces --field-selector=reportingComponent=castrum-watch,reason={reason}"
+    );
     await_watch(cloud, text, || {
         cloud.world.try_kubectl_line(&line).is_ok_and(|events| events.contains(text))
     });

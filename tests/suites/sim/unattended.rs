@@ -111,7 +111,7 @@ struct Cluster {
     /// The machines that this test has broken or deleted, until they work again or are replaced.
     broken: BTreeMap<NodeName, String>,
     replacements: Vec<Timestamp>,
-    /// The machine with the database's volume.
+    /// The machine with the database's volume. A simulated volume cannot move, so each attempt to remove it must fail.
     database: Option<(NodeName, String)>,
     /// How often the passes have reported each verb.
     actions: BTreeMap<String, usize>,
@@ -186,12 +186,20 @@ impl Cluster {
         })
     }
 
+    /// The nodes run for the first minutes. The clock skips the rest, in which they would only repeat their checks.
     fn pass_time(&mut self, minutes: u64) {
         self.now = self.with_world(async |world| {
-            world.clock().sleep_until(world.now().plus(minutes * MINUTE_MS)).await;
+            let end = world.now().plus(minutes * MINUTE_MS);
+            world.clock().sleep_until(end.min(world.now().plus(2 * MINUTE_MS))).await;
             world.audit();
-            world.now()
+            end
         });
+
+        let file = String::from_utf8(self.read("world.json")).expect("UTF-8");
+        let (header, nodes) = file.split_once('\n').expect("a line for each part");
+        let mut header: Value = serde_json::from_str(header).expect("JSON");
+        header["time"] = json!(self.now);
+        fs::write(self.dir.join(".castrum/world.json"), format!("{header}\n{nodes}")).expect("it is written");
     }
 
     fn cause_event(&mut self, number: u64) {

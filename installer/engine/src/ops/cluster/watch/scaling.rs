@@ -211,14 +211,21 @@ async fn objects(context: &Context) -> Result<Objects, Error> {
     }
 }
 
-/// As many of the nodes whose time has come as may be unavailable at once.
+/// As many of the nodes whose time has come as may be unavailable at once. A node with volumes leaves alone, because a
+/// volume that cannot move would keep the others too.
 fn due_removals(context: &Context, groups: &[Group], log: &ScalingLog, now: Timestamp) -> Vec<NodeName> {
     let due = groups.iter().flat_map(|group| {
         let autoscale = context.blueprint.groups[&group.name].autoscale;
         let delay = autoscale.map_or(u32::MAX, |autoscale| autoscale.remove_after_seconds);
-        group.members.keys().filter(move |node| log.is_removal_due(node, delay, now))
+        group.members.iter().filter(move |(node, _)| log.is_removal_due(node, delay, now))
     });
-    due.take(context.blueprint.limits.max_unavailable as usize).cloned().collect()
+    let (with_volumes, others): (Vec<_>, Vec<_>) = due.partition(|(_, member)| member.has_local_volumes);
+    let (batch, limit) = if others.is_empty() {
+        (with_volumes, 1)
+    } else {
+        (others, context.blueprint.limits.max_unavailable as usize)
+    };
+    batch.into_iter().take(limit).map(|(node, _)| node.clone()).collect()
 }
 
 /// Describes groups to the autoscaler.
