@@ -3,6 +3,7 @@
 //! The rules and annotations are those of upstream's Cluster Autoscaler, with its defaults:
 //! <https://github.com/kubernetes/autoscaler/blob/master/cluster-autoscaler/FAQ.md>.
 
+mod attempts;
 mod pods;
 mod scale_down;
 mod scale_up;
@@ -15,11 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{GroupName, NodeName, Timestamp};
 use castrum_model::volumes::Resources;
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ResourceQuota,
+};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde::{Deserialize, Serialize};
 
+pub use attempts::Attempts;
 pub use pods::is_unschedulable;
 use simulation::Simulation;
 
@@ -30,6 +34,7 @@ pub struct Objects {
     pub nodes: Vec<Node>,
     pub pods: Vec<Pod>,
     pub daemon_sets: Vec<DaemonSet>,
+    pub quotas: Vec<ResourceQuota>,
     pub budgets: Vec<PodDisruptionBudget>,
     pub namespaces: Vec<Namespace>,
     pub claims: Vec<PersistentVolumeClaim>,
@@ -76,7 +81,7 @@ pub struct Decision<'a> {
 }
 
 pub fn decide<'a>(objects: &'a Objects, groups: &'a [Group], now: Timestamp) -> Decision<'a> {
-    let daemon_pods = pods::daemon_templates(&objects.daemon_sets);
+    let daemon_pods = pods::daemon_templates(&objects.daemon_sets, &objects.quotas);
     let mut simulation = Simulation::new(objects, groups, &daemon_pods);
 
     let mut decision = Decision::default();

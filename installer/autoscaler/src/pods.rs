@@ -1,11 +1,12 @@
 //! The rules for single pods.
 
 use castrum_kube_api::pods::{is_live, node_name};
-use castrum_kube_api::scheduling::{blocking_budget, container_requests, covers, name, namespace};
+use castrum_kube_api::quantity::parse_millis;
+use castrum_kube_api::scheduling::{blocking_budget, container_requests, covers, name, namespace, requests};
 use castrum_model::names::Timestamp;
 use jiff::SignedDuration;
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceQuota, Volume};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -79,7 +80,8 @@ pub(crate) fn unknown_constraint(pod: &Pod) -> Option<String> {
     }
 
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let mut requests = containers.filter_map(container_requests).flatten();
+    let whole_pod = spec.resources.iter().filter_map(|own| own.requests.as_ref());
+    let mut requests = containers.filter_map(container_requests).chain(whole_pod).flatten();
     let (resource, _) = requests
         .find(|(resource, amount)| !KNOWN_RESOURCES.contains(&resource.as_str()) && amount.0 != "0")?;
     Some(format!("the resource {resource}"))
@@ -124,13 +126,50 @@ fn is_on_disk(volume: &Volume) -> bool {
     is_disk_directory || volume.host_path.is_some()
 }
 
-/// The pod that each `DaemonSet` would start on a new node.
-pub(crate) fn daemon_templates(sets: &[DaemonSet]) -> Vec<Pod> {
-    let templates = sets.iter().filter_map(|set| {
-        let template = set.spec.as_ref()?.template.clone();
+/// The pod that each `DaemonSet` would start on a new node. A set whose pods the API refuses would start none, and must not
+/// keep a group from growing.
+pub(crate) fn daemon_templates(sets: &[DaemonSet], quotas: &[ResourceQuota]) -> Vec<Pod> {
+    let is_refused = |set: &DaemonSet| {
+        let status = set.status.as_ref();
+        status
+            .is_some_and(|status| status.desired_number_scheduled > 0 && status.current_number_scheduled == 0)
+    };
+    let templates = sets.iter().filter(|set| !is_refused(set)).filter_map(|set| {
+        let mut template = set.spec.as_ref()?.template.clone();
+        template.spec.iter_mut().for_each(default_requests);
         let metadata =
             ObjectMeta { namespace: set.metadata.namespace.clone(), ..template.metadata.unwrap_or_default() };
         Some(Pod { metadata, spec: template.spec, status: None })
     });
-    templates.collect()
+    templates.filter(|pod| !quotas.iter().any(|quota| exceeds(pod, quota))).collect()
+}
+
+/// The API copies a limit to a missing request in a pod, but not in a template.
+fn default_requests(spec: &mut PodSpec) {
+    let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+    for resources in containers.filter_map(|container| container.resources.as_mut()) {
+        let mut defaulted = resources.limits.clone().unwrap_or_default();
+        defaulted.extend(resources.requests.take().unwrap_or_default());
+        resources.requests = Some(defaulted);
+    }
+}
+
+/// Whether `quota` has no room for the pod. A quota with scopes may not apply to it.
+fn exceeds(pod: &Pod, quota: &ResourceQuota) -> bool {
+    let is_scoped =
+        quota.spec.as_ref().is_some_and(|spec| spec.scopes.is_some() || spec.scope_selector.is_some());
+    let applies = quota.metadata.namespace == pod.metadata.namespace && !is_scoped;
+    let Some(status) = quota.status.as_ref().filter(|_| applies) else { return false };
+
+    let needed = requests(pod);
+    status.hard.iter().flatten().any(|(resource, hard)| {
+        let millis = match resource.trim_start_matches("requests.") {
+            "pods" | "count/pods" => 1000,
+            "cpu" => needed.cpu_millis,
+            "memory" => needed.memory_bytes.saturating_mul(1000),
+            _ => return false,
+        };
+        let used = status.used.as_ref().and_then(|used| parse_millis(&used.get(resource)?.0)).unwrap_or(0);
+        parse_millis(&hard.0).is_some_and(|hard| used.saturating_add(millis) > hard)
+    })
 }

@@ -36,7 +36,9 @@ pub(crate) fn find_unneeded_nodes<'a>(
     decision: &mut Decision<'a>,
 ) {
     let mut candidates = underused_nodes(simulation, objects, groups);
-    candidates.retain(|candidate| !awaited.contains(&candidate.host));
+    for candidate in candidates.extract_if(.., |candidate| awaited.contains(&candidate.host)) {
+        decision.kept.push((candidate.node, "a pending pod should fit on it".to_owned()));
+    }
     candidates.sort_by_key(|candidate| {
         (!candidate.member.was_unneeded, candidate.used_percent, Reverse(candidate.host))
     });

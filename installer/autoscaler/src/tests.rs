@@ -113,13 +113,23 @@ fn booting_nodes_and_their_daemon_sets_count() {
 
     let daemon_set = |selector: &str| {
         from_yaml(&format!(
-            "spec: {{template: {{spec: {{nodeSelector: {{{selector}}}, containers: [{{resources: {{requests: {{cpu: '1'}}}}}}]}}}}}}"
+            "spec: {{template: {{spec: {{nodeSelector: {{{selector}}}, containers: [{{resources: {{limits: {{cpu: '1'}}}}}}]}}}}}}"
         ))
     };
     objects.daemon_sets = vec![daemon_set("gpu: a")];
     assert_eq!(growth(&objects, &group), "");
     objects.daemon_sets = vec![daemon_set("")];
     assert_eq!(growth(&objects, &group), "pool-2");
+
+    for (hard, expected) in [("pods: '1'", ""), ("requests.cpu: 500m", ""), ("pods: '2', cpu: '1'", "pool-2")]
+    {
+        objects.quotas = vec![from_yaml(&format!("status: {{hard: {{{hard}}}, used: {{pods: '1'}}}}"))];
+        assert_eq!(growth(&objects, &group), expected, "{hard}");
+    }
+
+    objects.daemon_sets[0].status = Some(from_yaml("desiredNumberScheduled: 3"));
+    assert_eq!(growth(&objects, &group), "");
+    objects.daemon_sets[0].status = None;
 
     group.is_paused = true;
     assert_eq!(growth(&objects, &group), "pool is paused after a failure");
@@ -130,7 +140,29 @@ fn pod_that_the_scheduler_rejects_for_another_reason_neither_adds_nor_removes_a_
     let (mut objects, group) = cluster(1);
     objects.pods = vec![pod(None, 1, "", "")];
     assert_eq!(growth(&objects, &group), "pool-1 has room for it");
-    assert_eq!(shrinkage(&objects, &group), "");
+    assert_eq!(shrinkage(&objects, &group), "a pending pod should fit on it");
+}
+
+#[test]
+fn pod_that_its_new_node_did_not_help_gets_no_other_one_for_hours() {
+    let mut pending = pod(None, 4, "", "");
+    pending.metadata.uid = Some("a".to_owned());
+    let mut attempts = Attempts::default();
+    let (mut objects, group) = cluster(0);
+    objects.pods = vec![pending.clone()];
+    attempts.record(&decide(&objects, &[group], Timestamp(0)));
+
+    let mut futile = |nodes, neighbour: Option<Pod>, hours: u64| {
+        let (mut objects, group) = cluster(nodes);
+        objects.pods = neighbour.into_iter().chain([pending.clone()]).collect();
+        attempts.take_futile_pods(&mut objects, &[group], Timestamp(hours * 3_600_000)).len()
+    };
+    let daemon = "ownerReferences: [{kind: DaemonSet, controller: true}]";
+    assert_eq!(futile(1, None, 0), 0, "the scheduler is about to place the pod");
+    assert_eq!(futile(1, Some(pod(Some("pool-1"), 3, "OWNED", "")), 0), 0, "another pod was faster");
+    assert_eq!(futile(1, Some(pod(Some("pool-1"), 1, daemon, "")), 0), 1);
+    assert_eq!(futile(0, None, 5), 1);
+    assert_eq!(futile(0, None, 6), 0);
 }
 
 #[test]

@@ -288,7 +288,13 @@ fn anti_affinity_terms(pod: &Pod) -> Option<&Vec<PodAffinityTerm>> {
 }
 
 fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, Option<&String>)> {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let containers = pod.spec.iter().flat_map(|spec| {
+        spec.init_containers
+            .iter()
+            .flatten()
+            .filter(|container| is_sidecar(container))
+            .chain(&spec.containers)
+    });
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     ports.filter_map(|port| Some((port.host_port?, port.protocol.as_ref())))
 }
@@ -315,10 +321,17 @@ fn matches_node_rules(spec: &PodSpec, node: &Node) -> bool {
         && spec.node_selector.iter().flatten().all(|(key, value)| label(node, key) == Some(value))
 }
 
+/// A term without rules matches no Node.
 pub fn matches_selector(selector: &NodeSelector, node: &Node) -> bool {
     let holds = |rule: &NodeSelectorRequirement, value| meets(&rule.operator, rule.values.as_deref(), value);
     selector.node_selector_terms.iter().any(|term| {
-        term.match_expressions.iter().flatten().all(|rule| holds(rule, labels(&node.metadata).get(&rule.key)))
+        let is_empty = term.match_expressions.iter().chain(&term.match_fields).all(Vec::is_empty);
+        !is_empty
+            && term
+                .match_expressions
+                .iter()
+                .flatten()
+                .all(|rule| holds(rule, labels(&node.metadata).get(&rule.key)))
             && term.match_fields.iter().flatten().all(|rule| holds(rule, node.metadata.name.as_ref()))
     })
 }
@@ -336,6 +349,10 @@ fn meets(operator: &str, values: Option<&[String]>, value: Option<&String>) -> b
         "Lt" => numbers.is_some_and(|(value, bound)| value < bound),
         _ => false,
     }
+}
+
+fn is_sidecar(init_container: &Container) -> bool {
+    init_container.restart_policy.as_deref() == Some("Always")
 }
 
 pub fn container_requests(container: &Container) -> Option<&Quantities> {
@@ -359,12 +376,16 @@ pub fn requests(pod: &Pod) -> Resources {
     for container in spec.init_containers.iter().flatten() {
         let total = running.plus(resources(container_requests(container)));
         peak = peak.combine(total, u64::max);
-        if container.restart_policy.as_deref() == Some("Always") {
+        if is_sidecar(container) {
             running = total;
         }
     }
+    // The API accepts no request of the whole pod that is below that of its containers.
+    let whole_pod = resources(spec.resources.as_ref().and_then(|own| own.requests.as_ref()));
     let containers = spec.containers.iter().map(|container| resources(container_requests(container)));
-    containers.fold(running, Resources::plus).combine(peak, u64::max).plus(resources(spec.overhead.as_ref()))
+    let total =
+        containers.fold(running, Resources::plus).combine(peak, u64::max).combine(whole_pod, u64::max);
+    total.plus(resources(spec.overhead.as_ref()))
 }
 
 pub fn allocatable(node: &Node) -> Resources {
@@ -455,6 +476,8 @@ mod tests {
             ("tolerations: [{key: gpu, effect: NoExecute}]", "abc"),
             ("nodeSelector: {zone: west}", "c"),
             ("containers: [{ports: [{hostPort: 80}]}]", "bc"),
+            ("initContainers: [{restartPolicy: Always, ports: [{hostPort: 80}]}]", "bc"),
+            ("affinity: {nodeAffinity: {REQUIRED: {nodeSelectorTerms: [{}]}}}", ""),
             ("containers: [{resources: {requests: {gpu: '1'}}}]", "ac"),
             (
                 "affinity: {nodeAffinity: {REQUIRED: {nodeSelectorTerms: [\
@@ -474,6 +497,17 @@ mod tests {
         ] {
             assert_eq!(accepting(spec), expected, "{spec}");
         }
+    }
+
+    #[test]
+    fn request_of_the_whole_pod_includes_its_containers() {
+        let pod = from_yaml(
+            "spec: {resources: {requests: {cpu: '5'}}, containers: [{resources: {requests: {cpu: '1', memory: 1k}}}]}",
+        );
+        assert_eq!(
+            requests(&pod),
+            Resources { disk_bytes: 0, cpu_millis: 5000, memory_bytes: 1000, pods: 1 }
+        );
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! The masters scale, update and repair a cluster by themselves. No `watch` runs outside the cluster.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use castrum_artifacts::Cache;
+use castrum_software::helm;
 use castrum_tests::backups::{BUCKET_URL, Bucket, KEY_ID, SECRET, seaweedfs};
 use castrum_tests::cloud::Cloud;
 use castrum_tests::print_uncaptured;
@@ -14,7 +17,9 @@ use crate::kubernetes::workloads::{self, SYSTEM_IMAGE};
 use crate::kubernetes::{apply, await_ready_nodes, printed};
 use crate::outages::database::{start_writer, stop_writer};
 use crate::volumes::disable_monitoring;
-use crate::world::{TestCluster, ok_if, poll_until, run_scenarios, scenario, setup, teardown};
+use crate::world::{
+    RunningProcess, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup, teardown,
+};
 
 const TIMEOUT: Duration = Duration::from_mins(10);
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -55,6 +60,7 @@ fn gcp_masters_scale_update_and_repair_the_cluster() {
             scenario("scale up", &|_| load_adds_a_node(&cloud)),
             scenario("unknown constraint", &|_| pod_with_a_device_gets_only_an_event(&cloud)),
             scenario("scale down", &|_| node_leaves_with_its_rows(&cloud)).needs(&["scale up"]),
+            scenario("deleted Service", &|_| release_is_repaired(&cloud)),
             scenario("terminated master", &|_| terminated_node_is_replaced(&cloud, "masters-1")),
             scenario("OS update", &|_| masters_reboot_themselves(&cloud)),
             scenario("terminated agent", &|_| terminated_node_is_replaced(&cloud, "agents-1")),
@@ -199,6 +205,26 @@ fn node_leaves_with_its_rows(cloud: &BootedCloud) {
     await_event(cloud, "ScaleDown", "the node leaves");
     await_ready_nodes(world, 4);
     stop_writer(world);
+}
+
+/// The masters download Helm for that, here from a channel on the emulated internet.
+fn release_is_repaired(cloud: &BootedCloud) {
+    let world = &cloud.world;
+    let package = helm::package();
+    let cached = Cache::open(Cache::default_root()).expect("the cache").blob_path(&package.sha256);
+    let directory = world.dir().join("channel/linux-64");
+    fs::create_dir_all(&directory).expect("a directory");
+    fs::copy(cached, directory.join(package.file)).expect("`apply` has downloaded Helm");
+
+    let mut server = Command::new("python3");
+    server.args(["-m", "http.server", "--directory=channel", "8000"]).current_dir(world.dir());
+    let _server = RunningProcess::start(server, world.dir());
+    world.set("stack.channel", json!(format!("http://{ADMIN_ADDRESS}:8000")));
+    apply(world);
+
+    world.kubectl_line("delete service db");
+    await_action(cloud, "repaired the software");
+    world.kubectl_line("get service db");
 }
 
 fn terminated_node_is_replaced(cloud: &BootedCloud, node: &str) {

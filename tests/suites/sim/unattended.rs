@@ -13,7 +13,7 @@ use castrum_config::document::VariableInputs;
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
     self, ApplyOptions, Confirmation, Context, Error, Frontend, Notifier, Report, StateLocation, Watch,
-    WatchPass,
+    WatchAlert, WatchPass,
 };
 use castrum_model::names::{NodeName, ResourceKind, Timestamp};
 use castrum_provider_sim::{EPOCH, Sim, World, runtime};
@@ -31,16 +31,16 @@ const DIRECTORY_VARIABLE: &str = "CASTRUM_SIMULATION_DIR";
 
 #[test]
 fn two_days_unattended() {
-    simulate("two_days_unattended", 2);
+    simulate("two_days_unattended", 2, 8);
 }
 
 #[test]
 #[ignore = "make test-soak"]
 fn thirty_days_unattended() {
-    simulate("thirty_days_unattended", 30);
+    simulate("thirty_days_unattended", 30, 16);
 }
 
-fn simulate(test: &str, days: u64) {
+fn simulate(test: &str, days: u64, max_hours_between_events: u64) {
     let Some(dir) = std::env::var_os(DIRECTORY_VARIABLE) else {
         let dir = tempfile::tempdir().expect("a directory");
         let mut command = Command::new(std::env::current_exe().expect("this program"));
@@ -59,14 +59,17 @@ fn simulate(test: &str, days: u64) {
         }
         cluster.cause_event(number);
         cluster.settle();
-        let pause = cluster.rng.below(8 * 60);
+        cluster.answer_pause();
+        let pause = cluster.rng.below(max_hours_between_events * 60);
         cluster.pass_time(pause);
     }
 
     // A day brings back the budget.
     cluster.pods.clear();
-    cluster.pass_time(25 * 60);
-    cluster.settle();
+    for _ in 0..2 {
+        cluster.pass_time(25 * 60);
+        cluster.settle();
+    }
     cluster.assert_converged();
     println!("{:?}", cluster.actions);
     for action in ["added", "removed", "replaced", "updated"] {
@@ -113,6 +116,8 @@ struct Cluster {
     replacements: Vec<Timestamp>,
     /// The machine with the database's volume. A simulated volume cannot move, so each attempt to remove it must fail.
     database: Option<(NodeName, String)>,
+    /// Whether the last pass found too many nodes down to repair any.
+    is_paused: bool,
     /// How often the passes have reported each verb.
     actions: BTreeMap<String, usize>,
 }
@@ -131,6 +136,7 @@ impl Cluster {
             broken: BTreeMap::new(),
             replacements: Vec::new(),
             database: None,
+            is_paused: false,
             actions: BTreeMap::new(),
         };
         cluster.apply();
@@ -229,6 +235,9 @@ impl Cluster {
                 && self.database.as_ref().is_none_or(|(own, _)| own != *node)
         });
         let candidates: Vec<_> = candidates.collect();
+        if candidates.is_empty() {
+            return;
+        }
         let (node, incarnation) = self.rng.pick(&candidates);
 
         let is_lost = self.replacements.is_empty() || self.rng.below(3) > 0;
@@ -237,6 +246,17 @@ impl Cluster {
             self.broken.insert(node.clone(), incarnation.clone());
         }
         println!("{}: {node} {}", self.time(), if is_lost { "is lost" } else { "hangs" });
+    }
+
+    /// That alert needs a person, whose `apply` ignores the budget.
+    fn answer_pause(&mut self) {
+        if self.is_paused {
+            println!("{}: an operator answers the alert `paused`", self.time());
+            self.with_world(async |world| self.machines.keys().for_each(|node| world.thaw(node)));
+            self.machines.retain(|node, _| !self.broken.contains_key(node));
+            self.broken.clear();
+            self.apply();
+        }
     }
 
     fn time(&self) -> String {
@@ -251,6 +271,7 @@ impl Cluster {
         let mut has_removed = false;
         for _ in 0..60 {
             let Some(pass) = self.pass() else { continue };
+            self.is_paused = pass.alerts.contains_key(&WatchAlert::Paused);
             for action in &pass.actions {
                 println!("{}: {action}", self.time());
                 let verb = action.split(' ').next().expect("a verb");

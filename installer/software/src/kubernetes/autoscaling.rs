@@ -21,6 +21,7 @@ pub async fn read_objects(client: &Client) -> Result<Objects, Error> {
         pods,
         nodes: client.all().list_all().await?,
         daemon_sets: client.all().list_all().await?,
+        quotas: client.all().list_all().await?,
         budgets: client.all().list_all().await?,
         namespaces: client.all().list_all().await?,
         claims: client.all().list_all().await?,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use castrum_autoscaler::{Decision, Group, Member, Objects, decide};
+use castrum_autoscaler::{Attempts, Decision, Group, Member, Objects, decide};
 use castrum_config::blueprint::{self, NodeKind};
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::scheduling::{allocatable, is_node_ready, label};
@@ -34,12 +34,14 @@ const MAX_WAKE_DELAY: Duration = Duration::from_mins(1);
 /// The API deletes an event after an hour, so a lasting condition is reported again.
 const EVENT_REPEAT_MS: u64 = 30 * 60_000;
 const MAX_EVENTS_PER_PASS: usize = 50;
+const FUTILE: &str = "the last one that was added for the pod had less room than expected";
 /// The kubelet's default for `maxPods`.
 const MAX_PODS: u64 = 110;
 
 /// The memory of one process. The timers are in the state.
 #[derive(Default)]
 pub(super) struct Autoscaler {
+    attempts: Attempts,
     /// When each event was sent, by the object's UID and the note.
     sent: BTreeMap<(Option<String>, String), Timestamp>,
     /// The UIDs of the unschedulable pods that have already caused a pass.
@@ -89,7 +91,7 @@ impl Autoscaler {
             return Ok(None);
         }
         let Observation { record, preview, plan, .. } = observation;
-        let objects = objects(context).await?;
+        let mut objects = objects(context).await?;
         let volumes = observe_volumes(context, &preview.desired).await;
         let volumes =
             volumes.ok_or_else(|| Error::new(ErrorClass::Platform, "the volumes cannot be listed"))?;
@@ -99,7 +101,10 @@ impl Autoscaler {
         let source = GroupSource { preview, objects: &objects, volume_nodes, now: plan.now };
         let groups: Vec<_> =
             scaled_groups(context).map(|(name, group)| source.group(name, group, &mut log)).collect();
-        let decision = decide(&objects, &groups, plan.now);
+        let futile = self.attempts.take_futile_pods(&mut objects, &groups, plan.now);
+        let mut decision = decide(&objects, &groups, plan.now);
+        decision.unhelped.extend(futile.iter().map(|pod| (pod, FUTILE.to_owned())));
+        self.attempts.record(&decision);
 
         log.observe_unneeded(&if is_intact { decision.unneeded.clone() } else { BTreeSet::new() }, plan.now);
         let due = if decision.additions.is_empty() {
