@@ -6,7 +6,8 @@ use super::watch::await_output;
 use super::{DESTROY, PAIR, host_settings};
 use crate::kubernetes::printed;
 use crate::world::{
-    APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup,
+    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until, run_scenarios, scenario,
+    setup,
 };
 
 /// Installs version 1 of a package, and offers version 2, which asks agent nodes to reboot.
@@ -99,14 +100,14 @@ fn pending_reboot_is_reported_and_done(world: &TestCluster) {
 }
 
 /// Runs `watch` with a window that opens every minute, until it has printed `expected` and then `await_more` has returned.
-fn watch_in_window(world: &TestCluster, expected: &str, await_more: &dyn Fn()) {
+fn watch_in_window(world: &TestCluster, expected: &str, await_more: &dyn Fn(&RunningProcess)) {
     let section = "watch: { osUpdates: { schedule: '* * * * *', duration: 1m } }\nrollout:";
     world.edit("rollout:", section);
     world.apply_ok();
 
     let watch = world.start(&["watch", "--interval", "1s"]);
     await_output(&watch, expected);
-    await_more();
+    await_more(&watch);
     watch.interrupt();
     assert_eq!(watch.wait(SETTLE_TIMEOUT).code, 0);
 
@@ -131,7 +132,7 @@ fn window_updates_only_the_nodes_that_need_it(world: &TestCluster) {
         r#"echo 'APT::Update::Pre-Invoke { "touch /run/checked"; };' >/etc/apt/apt.conf.d/mark"#;
     world.exec("agents-1", mark_checks);
 
-    watch_in_window(world, "updated the OS of masters-1", &|| {
+    watch_in_window(world, "updated the OS of masters-1", &|_| {
         poll_until(SETTLE_TIMEOUT, "the agent's turn", || {
             ok_if(world.exec("agents-1", "ls /run").contains("checked"))
         });
@@ -146,9 +147,18 @@ fn failed_update_ends_the_window(world: &TestCluster) {
     world.exec("agents-1", OFFER_UPDATE);
     world.exec("masters-1", &format!("{OFFER_UPDATE}\necho damaged >probe.deb"));
 
-    watch_in_window(world, "alert os-update-failed firing", &|| {});
+    watch_in_window(world, "alert os-update-failed firing", &|_| {});
     assert_eq!(probe_version(world, "agents-1"), "1");
     world.assert_converged();
+
+    // In the next window, the node that has failed comes last.
+    watch_in_window(world, "updated the OS of agents-1", &|watch| {
+        poll_until(APPLY_TIMEOUT, "the master's turn", || {
+            let output = watch.output(0).stderr;
+            ok_if(output.rfind("os-update-failed firing") > output.find("updated the OS"))
+        });
+    });
+    assert_eq!(probe_version(world, "agents-1"), "2");
 }
 
 fn package_is_installed_after_another_program_releases_the_lock(world: &TestCluster) {

@@ -18,6 +18,8 @@ pub struct OsUpdateLog {
     checked: BTreeSet<NodeName>,
     /// Why that window was ended early.
     failure: Option<String>,
+    /// The nodes whose last turn has failed, the most recent one last.
+    deferred: Vec<NodeName>,
 }
 
 impl OsUpdateLog {
@@ -38,6 +40,11 @@ impl OsUpdateLog {
         self.failure.as_deref()
     }
 
+    /// These nodes get their turns after the others, so that one which always fails keeps no other from its updates.
+    pub fn deferred(&self) -> &[NodeName] {
+        &self.deferred
+    }
+
     pub fn is_checked(&self, node: &NodeName) -> bool {
         self.checked.contains(node)
     }
@@ -51,9 +58,12 @@ impl OsUpdateLog {
         }
     }
 
-    /// Records that the nodes have no updates.
-    pub fn skip(&mut self, nodes: impl IntoIterator<Item = NodeName>) {
-        self.checked.extend(nodes);
+    /// Records that the nodes have had their turn in this window.
+    pub fn take_turn(&mut self, nodes: impl IntoIterator<Item = NodeName>) {
+        for node in nodes {
+            self.deferred.retain(|other| *other != node);
+            self.checked.insert(node);
+        }
     }
 
     /// Asks the nodes that are not in the batch yet to install their updates.
@@ -61,7 +71,7 @@ impl OsUpdateLog {
         for node in nodes {
             if self.batch.insert(node.clone()) {
                 *self.counts.entry(node.clone()).or_default() += 1;
-                self.checked.insert(node.clone());
+                self.take_turn([node.clone()]);
             }
         }
     }
@@ -78,8 +88,15 @@ impl OsUpdateLog {
         self.batch.clear();
     }
 
-    pub fn set_failure(&mut self, failure: Option<String>) {
-        self.failure = failure;
+    /// Ends the window, because the turn of `nodes` has failed.
+    pub fn fail(&mut self, nodes: &[NodeName], cause: String) {
+        self.failure = Some(cause);
+        self.deferred.retain(|node| !nodes.contains(node));
+        self.deferred.extend_from_slice(nodes);
+    }
+
+    pub fn clear_failure(&mut self) {
+        self.failure = None;
     }
 
     /// Forgets the nodes that the cluster no longer has.
@@ -87,5 +104,6 @@ impl OsUpdateLog {
         self.counts.retain(|node, _| is_declared(node));
         self.batch.retain(&is_declared);
         self.checked.retain(&is_declared);
+        self.deferred.retain(&is_declared);
     }
 }

@@ -377,7 +377,10 @@ async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, 
     if engine.fleet.decommission(&node, DecommissionStep::Cancel).await?.members == 0 {
         let message =
             "the node was decommissioned before it was declared again, and no longer accepts workloads";
-        let hint = format!("run `castrum node replace {node}` to give it a new machine");
+        let hint = format!(
+            "a Kubernetes node registers again within five minutes, so run `castrum apply` then; otherwise, \
+             `castrum node replace {node}` gives it a new machine without its volumes"
+        );
         return Err(Failure::denied(message).with_hint(hint));
     }
     let change = StateChange::ClearLifecycle(node);

@@ -21,7 +21,7 @@ pub async fn update_os(context: &Context, frontend: &dyn Frontend) -> Result<App
     }
 
     let mut log = next.state.os_updates().clone();
-    log.set_failure(None);
+    log.clear_failure();
     next.state.apply(StateChange::SetOsUpdates(log));
 
     let retry = next.is_updating_os();

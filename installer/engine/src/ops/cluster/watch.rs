@@ -303,7 +303,7 @@ impl Watch {
         };
 
         match (&repair, result) {
-            (Repair::UpdateOs(_), result) => os_updates::record_result(context, result)?,
+            (Repair::UpdateOs(nodes), result) => os_updates::record_result(context, nodes, result)?,
             (Repair::AddNodes(_) | Repair::RemoveNodes { .. }, Err(error)) => {
                 pass.actions.push(Box::pin(self.autoscaler.record_failure(context, &repair, &error)).await?);
                 // A person's `apply` could otherwise come first, and would repeat the change.

@@ -46,9 +46,9 @@ pub(super) async fn next_batch(
     match outdated_nodes(context, preview, &nodes).await {
         Ok(found) => {
             outdated = found;
-            log.skip(nodes.into_iter().filter(|node| !outdated.contains(node)));
+            log.take_turn(nodes.into_iter().filter(|node| !outdated.contains(node)));
         }
-        Err(error) => log.set_failure(Some(error.summary())),
+        Err(error) => log.fail(&nodes, error.summary()),
     }
     save(context, StateChange::SetOsUpdates(log))?;
     Ok((!outdated.is_empty()).then_some(Repair::UpdateOs(outdated)))
@@ -57,7 +57,10 @@ pub(super) async fn next_batch(
 /// One master, or else as many agents of one group as may be unavailable. A cordoned node is left to its operator.
 fn next_nodes(desired: &Desired, log: &OsUpdateLog) -> Vec<NodeName> {
     let is_due = |name: &NodeName| !log.is_checked(name) && !desired.state.cordons().contains_key(name);
-    let due = || desired.nodes.iter().filter(|(name, _)| is_due(name));
+    let due = || desired.nodes.iter().filter(|(name, _)| is_due(name) && !log.deferred().contains(name));
+    if due().next().is_none() {
+        return log.deferred().iter().filter(|name| is_due(name)).take(1).cloned().collect();
+    }
     if let Some((master, _)) = due().find(|(_, node)| node.role == Role::Master) {
         return vec![master.clone()];
     }
@@ -103,11 +106,15 @@ async fn has_updates(access: &NodeAccess<'_>, node: &NodeName) -> Result<bool, E
 }
 
 /// A failure ends the window. The next pass then calls [`end_stopped_batch`].
-pub(super) fn record_result(context: &Context, result: Result<(), Error>) -> Result<(), Error> {
+pub(super) fn record_result(
+    context: &Context,
+    nodes: &[NodeName],
+    result: Result<(), Error>,
+) -> Result<(), Error> {
     let mut log = context.existing_record()?.state.os_updates().clone();
     match result {
         Ok(()) => log.end_batch(),
-        Err(error) => log.set_failure(Some(error.summary())),
+        Err(error) => log.fail(nodes, error.summary()),
     }
     save(context, StateChange::SetOsUpdates(log))
 }
