@@ -125,6 +125,7 @@ impl Harness {
             project: Arc::clone(&self.project) as Arc<dyn ProjectPort>,
             cancel,
             evacuations: None,
+            deletions: None,
         };
         (engine, canceller)
     }

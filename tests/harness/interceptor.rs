@@ -116,6 +116,7 @@ impl Interceptor {
             }),
             cancel,
             evacuations: None,
+            deletions: None,
         };
         (engine, canceller)
     }

@@ -129,6 +129,7 @@ impl CloudCluster {
             project: Arc::clone(&self.project) as Arc<dyn ProjectPort>,
             cancel,
             evacuations: None,
+            deletions: None,
         };
         (engine, recorder, canceller)
     }

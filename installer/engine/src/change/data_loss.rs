@@ -22,7 +22,7 @@ use crate::access::preview::Preview;
 use crate::access::volumes::can_move_volumes;
 use crate::error::Error;
 use crate::project::context::Context;
-use crate::reconcile::DeletionRequest;
+use crate::reconcile::{DeletionMoment, DeletionRequest};
 
 /// `None` if the volumes cannot be listed.
 pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Option<Vec<ObservedVolume>> {
@@ -179,7 +179,7 @@ async fn name_releases(context: &Context, plan: &mut DataLossPlan) -> Result<(),
     Ok(())
 }
 
-/// Lists the volumes again before each machine is deleted. A node can get a volume after the plan was approved, for example
+/// Lists the volumes again before each machine is drained and deleted. A node can get a volume after the plan was approved, for example
 /// while it waits for its turn in a rollout. Adds the node of each permitted deletion to `deleted`.
 pub(super) async fn guard_deletions(
     context: &Context,
@@ -191,9 +191,9 @@ pub(super) async fn guard_deletions(
     let mut batch = Vec::new();
     while requests.recv_many(&mut batch, usize::MAX).await > 0 {
         let volumes = observe_volumes(context, desired).await;
-        for DeletionRequest { machine, verdict } in batch.drain(..) {
+        for DeletionRequest { machine, moment, verdict } in batch.drain(..) {
             let checked = check_deletion(desired, approved, &machine, volumes.as_deref());
-            if checked.is_ok() {
+            if checked.is_ok() && moment == DeletionMoment::BeforeDeletion {
                 deleted.borrow_mut().extend(machine.node());
             }
             let _ = verdict.send(checked);

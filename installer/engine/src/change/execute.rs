@@ -97,7 +97,7 @@ impl<'a> ApprovedPlan<'a> {
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
         drop(preview);
-        let deletions = engine.sites.ask_before_deleting_machines();
+        let deletions = engine.ask_before_deletions();
         let evacuations = can_move_volumes(context.platform()).then(|| engine.ask_for_evacuations());
         let execution = Execution {
             operation,

@@ -194,7 +194,7 @@ impl<'a> Operation<'a> {
         let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
         let cancel = self.frontend.cancellation().with_lease_guard(lease);
         let sites = sites.removing_only(approval.removals());
-        Engine { clock: sites.clock(), sites, fleet, project, events, cancel, evacuations: None }
+        Engine { clock: sites.clock(), sites, fleet, project, events, cancel, evacuations: None, deletions: None }
     }
 
     /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself

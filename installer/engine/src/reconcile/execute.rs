@@ -8,7 +8,7 @@ use std::time::Duration;
 use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::{NodeCertificate, PublicKeys};
 use castrum_model::manifest::Blob;
-use castrum_model::names::{NodeName, ResourcePath, Role};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
@@ -24,6 +24,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
 use super::endpoint::reach;
+use super::evacuation::DeletionMoment;
 use super::hook::removal_hook;
 use super::progress::reported;
 use super::project::UserDataByNode;
@@ -177,6 +178,7 @@ pub(super) fn jobs<'e>(
                 let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
                 let hook = removal_hook(&node, desired, observed, engine.clock.now());
+                let machine = observed.machine_paths().find(|path| path.name == node.as_str()).cloned();
                 let work = async move {
                     if stage == DecommissionStep::Cordon {
                         if let Some((endpoint, run)) = &hook {
@@ -184,6 +186,8 @@ pub(super) fn jobs<'e>(
                             with_deadline(limit, engine.fleet.run_hook(endpoint, run)).await?;
                         }
                         engine.evacuate(&node).await?;
+                    } else if let Some(machine) = &machine {
+                        engine.confirm_deletion(machine, DeletionMoment::BeforeDrain).await?;
                     }
 
                     let request = decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms);
@@ -285,10 +289,15 @@ async fn remove(
     let provider = engine.sites.provider_for(&path).ok_or_else(|| no_site(&path))?;
     let lane = (path.site.clone(), None);
     let remove = || async {
-        match &replaced {
-            Some(node) if !begin_replacement(engine, node).await? => Ok(RemoveOutcome::Absent),
-            _ => provider.remove(&path).await,
+        if let Some(node) = &replaced
+            && !begin_replacement(engine, node).await?
+        {
+            return Ok(RemoveOutcome::Absent);
         }
+        if path.kind == ResourceKind::Machine {
+            engine.confirm_deletion(&path, DeletionMoment::BeforeDeletion).await?;
+        }
+        provider.remove(&path).await
     };
     let warnings = path.node().and_then(|node| provider.capabilities().warnings.remove(&node));
     let may_erase = warnings.is_some_and(|warnings| warnings.remove.is_some());

@@ -58,13 +58,13 @@ use rate_limit::RateLimiter;
 
 pub(crate) use endpoint::machine_endpoint;
 pub use endpoint::reach;
-pub use evacuation::EvacuationRequest;
+pub use evacuation::{DeletionMoment, DeletionRequest, EvacuationRequest};
 pub(crate) use execute::HOST_DEADLINE;
 pub use noop::Noop;
 pub use project::TrustedProject;
 pub(crate) use project::copy_state_to_masters;
 pub use project::{ProjectPort, UserDataByNode};
-pub use provider_guard::{DeletionRequest, identity_mismatch};
+pub use provider_guard::identity_mismatch;
 pub use sites::Sites;
 
 /// How a run ended.
@@ -94,6 +94,8 @@ pub struct Engine {
     pub cancel: Cancel,
     /// `None` if no data is moved off the nodes that the run removes.
     pub evacuations: Option<UnboundedSender<EvacuationRequest>>,
+    /// `None` if machines are deleted whatever data they have.
+    pub deletions: Option<UnboundedSender<DeletionRequest>>,
 }
 
 /// Updates that arrive within this window are planned together.
@@ -118,7 +120,16 @@ impl Engine {
         let clock = sites.clock();
         let events = Events::new("observe", Arc::clone(&clock), listener.into_iter().collect());
         let (_, cancel) = Cancel::new();
-        Self { sites, fleet, clock, project: Arc::new(Noop), events, cancel, evacuations: None }
+        Self {
+            sites,
+            fleet,
+            clock,
+            project: Arc::new(Noop),
+            events,
+            cancel,
+            evacuations: None,
+            deletions: None,
+        }
     }
 
     /// Waits for the next fleet updates and applies them. Gives up at `until`.

@@ -11,7 +11,6 @@ use castrum_provider::{
     MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, ResourceSpec, SimulatedSite,
     UnobservedSite,
 };
-use tokio::sync::{mpsc, oneshot};
 
 use super::Sites;
 
@@ -34,21 +33,6 @@ impl Sites {
         }
         self
     }
-
-    /// Makes every deletion of a machine wait for an answer to a request on the returned channel.
-    pub fn ask_before_deleting_machines(&mut self) -> mpsc::UnboundedReceiver<DeletionRequest> {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        for provider in self.0.values_mut() {
-            *provider = Arc::new(Guarded { inner: Arc::clone(provider), guard: Guard::Ask(sender.clone()) });
-        }
-        receiver
-    }
-}
-
-/// Asks whether a machine may be deleted now. No answer means no.
-pub struct DeletionRequest {
-    pub machine: ResourcePath,
-    pub verdict: oneshot::Sender<Result<(), Failure>>,
 }
 
 /// Describes how the observed identity differs from `pinned`. `None` if it has every pinned part, or if the site did
@@ -67,7 +51,6 @@ pub fn identity_mismatch(pinned: &str, observation: &Observation) -> Option<Stri
 enum Guard {
     Identity { site: SiteName, pinned: String },
     Removals(BTreeSet<ResourcePath>),
-    Ask(mpsc::UnboundedSender<DeletionRequest>),
 }
 
 struct Guarded {
@@ -102,15 +85,6 @@ impl Provider for Guarded {
             let text =
                 format!("`{path}` was not deleted because the approved plan did not include its deletion");
             return Err(Failure::denied(text).with_hint("run the command again to review the removal"));
-        }
-        if let Guard::Ask(requests) = &self.guard
-            && path.kind == ResourceKind::Machine
-        {
-            let (verdict, answer) = oneshot::channel();
-            let _ = requests.send(DeletionRequest { machine: path.clone(), verdict });
-            answer
-                .await
-                .map_err(|_| Failure::denied(format!("the deletion of `{path}` was not confirmed")))??;
         }
         self.inner.remove(path).await
     }

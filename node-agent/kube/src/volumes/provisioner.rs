@@ -22,7 +22,7 @@ use kube::{Api, Client, Resource as _, ResourceExt as _};
 use super::growth::Growth;
 use super::moves::{self, coordinator, cordon};
 use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX, PROVISIONER, STORAGE_NODE_LABEL, Volume, holds};
-use crate::api::{self, MergePatch, NODE_LABEL, ignore_race};
+use crate::api::{self, MergePatch, NODE_LABEL, ignore_race, is_cordoned};
 use crate::controller::Controller;
 use crate::drain::is_cordoned_for_move;
 use crate::events::Warnings;
@@ -46,7 +46,8 @@ impl StorageNode {
         Some(Self {
             object_name: node.name_any(),
             castrum_name: node.labels().get(NODE_LABEL)?.clone(),
-            accepts_volumes: node.labels().contains_key(STORAGE_NODE_LABEL),
+            // A DaemonSet's pod tolerates a cordon, and its new volume would keep the node from leaving.
+            accepts_volumes: node.labels().contains_key(STORAGE_NODE_LABEL) && !is_cordoned(node),
             is_cordoned_for_move: is_cordoned_for_move(node),
             volumes: volumes.map(str::to_owned).collect(),
         })
@@ -187,7 +188,7 @@ async fn execute(client: &Client, events: &Warnings, claim: &PersistentVolumeCla
         }
         Decision::Wait => {}
         Decision::Reschedule => {
-            warn("the selected node is gone, or its group is not `schedulable`".to_owned()).await;
+            warn("the selected node is gone or cordoned, or its group is not `schedulable`".to_owned()).await;
             let mut patch = MergePatch::annotation(SELECTED_NODE_ANNOTATION, None);
             patch.metadata.resource_version = claim.resource_version();
             let claims = Api::<PersistentVolumeClaim>::namespaced(
