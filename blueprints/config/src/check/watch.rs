@@ -70,6 +70,12 @@ impl Validator<'_> {
             let message = "the masters would lack the programs for nodes of another CPU architecture";
             self.key_error(Code::Conflict, path, message, "run `castrum watch` on another host instead");
         }
+        for name in on_masters.credentials.keys().filter(|name| *name == "PATH" || name.starts_with("LD_")) {
+            let message =
+                format!("{} is no credential, and would change which code the masters run", quote(name));
+            let path = steps!["watch", "onMasters", "credentials", name.as_str()];
+            self.key_error(Code::Reserved, path, &message, "remove it");
+        }
         for site in &raw.sites {
             self.check_reachable_from_masters(site, on_masters);
         }

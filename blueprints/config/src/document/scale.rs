@@ -15,6 +15,8 @@ pub enum ScaleError {
     /// The group lists existing hosts, which determine its size.
     #[error("group `{group}` cannot be scaled, because its `machines` list determines its size")]
     Listed { group: String },
+    #[error("group `{group}` cannot be scaled, because `autoscale` decides its size")]
+    Autoscaled { group: String },
     #[error("group `{group}` cannot be scaled, because its size comes from a variable")]
     Variable { group: String },
     #[error("the overlay does not set group `{group}`, and `scale` does not edit the base blueprint")]
@@ -45,6 +47,9 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
         };
         if group.value.entry("machines").is_some() {
             return Err(ScaleError::Listed { group: name.clone() });
+        }
+        if group.value.entry("autoscale").is_some() {
+            return Err(ScaleError::Autoscaled { group: name.clone() });
         }
 
         edits.extend(edit(document, &group.value, *count));
@@ -89,6 +94,7 @@ groups:
     role: public-agent
   flow: {role: agent, site: here}
   listed: { role: agent, machines: [{ address: a }] }
+  spare: { role: agent, autoscale: { max: 3 } }
 ";
 
     fn scale_to(counts: &[(&str, u32)]) -> Result<String, ScaleError> {
@@ -123,11 +129,12 @@ groups:
     }
 
     #[test]
-    fn unknown_groups_and_groups_of_existing_hosts_cannot_be_scaled() {
+    fn groups_without_a_count_of_their_own_cannot_be_scaled() {
         let Err(ScaleError::NoGroup { group, hint }) = scale_to(&[("agent", 2)]) else {
             panic!("expected `NoGroup`")
         };
         assert!(group == "agent" && hint.is_some_and(|hint| hint.contains("agents")));
         assert_eq!(scale_to(&[("listed", 2)]), Err(ScaleError::Listed { group: "listed".to_owned() }));
+        assert_eq!(scale_to(&[("spare", 2)]), Err(ScaleError::Autoscaled { group: "spare".to_owned() }));
     }
 }

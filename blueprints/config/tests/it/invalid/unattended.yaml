@@ -8,4 +8,4 @@ groups:
   endless: { role: agent, autoscale: { min: 1 } }
 watch:
   osUpdates: { schedule: sunday }
-  onMasters: {}
+  onMasters: { credentials: { LD_PRELOAD: "file:a.so" } }

@@ -21,6 +21,9 @@ impl BlueprintEdit {
                     ScaleError::Inherited { group } => {
                         Some(format!("set `groups.{group}.count` in the overlay, and run `castrum apply`"))
                     }
+                    ScaleError::Autoscaled { group } => Some(format!(
+                        "change `min` or `max` in `groups.{group}.autoscale`, and run `castrum apply`"
+                    )),
                     ScaleError::Listed { .. } => {
                         Some("add or remove entries under `machines` in the blueprint".to_owned())
                     }
