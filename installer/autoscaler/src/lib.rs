@@ -10,6 +10,7 @@ mod scale_up;
 mod simulation;
 #[cfg(test)]
 mod tests;
+mod trim;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 pub use attempts::Attempts;
 pub use pods::is_unschedulable;
 use simulation::Simulation;
+pub use trim::{trim_daemon_set, trim_pod};
 
 /// The cluster's objects. Tenants write many of them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -56,6 +58,15 @@ pub struct Group {
     pub spare_nodes: Vec<(NodeName, Node)>,
     /// Whether the group must not grow now, after a failure.
     pub is_paused: bool,
+}
+
+impl Group {
+    /// Turns the spare nodes among `nodes` into members that boot.
+    pub fn boot(&mut self, nodes: &[NodeName]) {
+        for (name, node) in self.spare_nodes.extract_if(.., |(name, _)| nodes.contains(name)) {
+            self.members.insert(name, Member { booting: Some(node), ..Member::default() });
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default)]

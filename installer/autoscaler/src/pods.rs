@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceQuota, Volume};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-const ANNOTATION_PREFIX: &str = "cluster-autoscaler.kubernetes.io/";
+pub(crate) const ANNOTATION_PREFIX: &str = "cluster-autoscaler.kubernetes.io/";
+pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 /// A pod with a lower priority neither gets a new node nor keeps one.
 const EXPENDABLE_PRIORITY: i32 = -10;
 const KNOWN_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
@@ -34,7 +35,7 @@ pub(crate) fn is_workload(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     let is_bound_to_node = controller_kind(pod) == Some("DaemonSet")
         || annotation(&pod.metadata, "daemonset-pod") == Some("true")
-        || annotations.is_some_and(|all| all.contains_key("kubernetes.io/config.mirror"));
+        || annotations.is_some_and(|all| all.contains_key(MIRROR_ANNOTATION));
     !is_bound_to_node && is_live(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
@@ -60,10 +61,14 @@ pub(crate) fn is_delayed(pod: &Pod, now: Timestamp) -> bool {
     })
 }
 
+pub(crate) fn other_scheduler(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.scheduler_name.as_deref().filter(|name| *name != "default-scheduler")
+}
+
 /// A constraint of the pod that the scheduling filters do not evaluate.
 pub(crate) fn unknown_constraint(pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    if let Some(scheduler) = spec.scheduler_name.as_ref().filter(|name| *name != "default-scheduler") {
+    if let Some(scheduler) = other_scheduler(pod) {
         return Some(format!("the scheduler {scheduler}"));
     }
     if spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {

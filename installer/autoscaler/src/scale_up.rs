@@ -3,11 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use castrum_kube_api::pods::node_name;
 use castrum_kube_api::scheduling::{label, name, namespace, requests};
 use castrum_model::names::{NodeName, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::pods::{is_delayed, is_unschedulable};
+use crate::pods::{is_delayed, is_unschedulable, other_scheduler};
 use crate::simulation::{HostState, Needs, Simulation};
 use crate::{Decision, Group, Objects};
 
@@ -34,6 +35,15 @@ pub(crate) fn place_pending_pods<'a: 's, 's>(
     let mut pools = pools(groups);
     let mut added = BTreeMap::new();
     let mut used_hosts = BTreeSet::new();
+
+    // Another scheduler need not mark the pods that it cannot place.
+    for pod in objects.pods.iter().filter(|pod| node_name(pod).is_none() && !is_unschedulable(pod)) {
+        if let Some(scheduler) = other_scheduler(pod) {
+            decision
+                .unhelped
+                .push((pod, format!("the autoscaler cannot evaluate the scheduler {scheduler}")));
+        }
+    }
 
     for pod in pending_pods(objects, now) {
         let needs = match simulation.needs(pod, None) {
@@ -110,7 +120,7 @@ fn take_spare<'a: 's, 's>(
 
     let fitting = pools
         .iter_mut()
-        .filter(|pool| pool.first_host.is_some_and(|host| simulation.misfit(needs, host).is_none()));
+        .filter(|pool| pool.first_host.is_some_and(|host| simulation.misfit_on_spare(needs, host).is_none()));
     let pool = fitting.min_by_key(|pool| {
         let size = pool.group.allocatable;
         (size.cpu_millis, size.memory_bytes, Reverse(pool.nodes.len()))
@@ -123,14 +133,14 @@ fn take_spare<'a: 's, 's>(
 
 /// Says for each group why it has no node for the pod.
 fn refusals<'s>(
-    simulation: &Simulation<'s>,
+    simulation: &mut Simulation<'s>,
     groups: &[Group],
     pools: &[Pool<'_>],
     needs: &Needs<'s>,
 ) -> String {
     let reasons = groups.iter().map(|group @ Group { name, .. }| {
         let mut own = pools.iter().filter(|pool| pool.group.name == *name);
-        match own.find_map(|pool| simulation.misfit(needs, pool.first_host?)) {
+        match own.find_map(|pool| simulation.misfit_on_spare(needs, pool.first_host?)) {
             Some(misfit) => format!("a new node of {name} {}", misfit.describe()),
             None if group.is_paused => format!("{name} is paused after a failure"),
             None => format!("{name} has reached its maximum"),

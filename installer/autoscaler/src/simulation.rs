@@ -43,6 +43,7 @@ pub(crate) enum HostState {
 
 /// Everything that a pod needs of its node.
 pub(crate) struct Needs<'a> {
+    pod: &'a Pod,
     requests: Resources,
     filters: Filters<'a>,
     /// The node affinities of its volumes.
@@ -171,7 +172,7 @@ impl<'a> Simulation<'a> {
                 volumes.extend(affinity.and_then(|affinity| affinity.required.as_ref()));
             }
         }
-        Ok(Needs { requests: requests(pod), filters: self.cluster.filters(pod, &[pod]), volumes })
+        Ok(Needs { pod, requests: requests(pod), filters: self.cluster.filters(pod, &[pod]), volumes })
     }
 
     /// `None` if the claim gets its volume on whichever node the scheduler chooses.
@@ -214,6 +215,19 @@ impl<'a> Simulation<'a> {
             return Some(Misfit::Volume);
         }
         self.cluster.objection(&needs.filters, host).map(Misfit::Filter)
+    }
+
+    /// Like [`Self::misfit`], for a node that does not exist. The pods of its `DaemonSet`s can meet or violate an affinity.
+    pub(crate) fn misfit_on_spare(&mut self, needs: &Needs<'a>, host: usize) -> Option<Misfit<'a>> {
+        let pod = needs.pod;
+        if pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()).is_none() {
+            return self.misfit(needs, host);
+        }
+
+        self.cluster.set_present(host, true);
+        let filters = self.cluster.filters(pod, &[pod]);
+        self.cluster.set_present(host, false);
+        self.misfit(&Needs { filters, volumes: needs.volumes.clone(), ..*needs }, host)
     }
 
     /// The first node in this `state` on which the pod fits.

@@ -52,6 +52,7 @@ fn pod(node: Option<&str>, cpus: u32, metadata: &str, spec: &str) -> Pod {
             "{phase: Pending, conditions: [{type: PodScheduled, status: 'False', reason: Unschedulable}]}"
         }
     }));
+    trim_pod(&mut pod);
     pod
 }
 
@@ -133,6 +134,26 @@ fn booting_nodes_and_their_daemon_sets_count() {
 
     group.is_paused = true;
     assert_eq!(growth(&objects, &group), "pool is paused after a failure");
+}
+
+#[test]
+fn pod_of_a_daemon_set_on_the_new_node_meets_an_affinity() {
+    let (mut objects, group) = cluster(0);
+    let beside = "affinity: {podAffinity: {REQUIRED: [{topologyKey: host, labelSelector: {matchLabels: {app: cache}}}]}}";
+    objects.pods = vec![pod(None, 1, "", beside)];
+    assert_eq!(growth(&objects, &group), "a new node of pool does not satisfy the pod affinity of web");
+
+    let set = "{metadata: {namespace: shop}, spec: {template: {metadata: {labels: {app: cache}}, spec: {}}}}";
+    objects.daemon_sets = vec![from_yaml(set)];
+    objects.daemon_sets.iter_mut().for_each(trim_daemon_set);
+    assert_eq!(growth(&objects, &group), "pool-1");
+}
+
+#[test]
+fn pod_that_another_scheduler_ignores_gets_a_reason() {
+    let (mut objects, group) = cluster(0);
+    objects.pods = vec![Pod { status: None, ..pod(None, 1, "", "schedulerName: other") }];
+    assert_eq!(growth(&objects, &group), "the autoscaler cannot evaluate the scheduler other");
 }
 
 #[test]

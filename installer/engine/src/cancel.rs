@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use castrum_state::store::LeaseGuard;
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 
 /// A cancellation token. Clones share the same state.
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 pub struct Cancel {
     requests: watch::Receiver<u32>,
     lease_guard: Option<Arc<LeaseGuard>>,
+    preemption: Option<Box<Cancel>>,
 }
 
 /// The sending side of a [`Cancel`].
@@ -27,7 +29,7 @@ impl Canceller {
 impl Cancel {
     pub fn new() -> (Canceller, Self) {
         let (sender, requests) = watch::channel(0);
-        (Canceller(sender), Self { requests, lease_guard: None })
+        (Canceller(sender), Self { requests, lease_guard: None, preemption: None })
     }
 
     /// Makes the token also fire when the lease on the remote state is lost.
@@ -36,20 +38,28 @@ impl Cancel {
         Self { lease_guard, ..self }
     }
 
+    /// Makes the token also fire with `preemption`, which stops a run in favour of a more urgent one.
+    #[must_use]
+    pub(crate) fn with_preemption(self, preemption: Option<Self>) -> Self {
+        Self { preemption: preemption.map(Box::new), ..self }
+    }
+
     /// Whether cancellation was requested or the lease was lost.
     pub fn is_set(&self) -> bool {
         *self.requests.borrow() > 0
+            || self.preemption.as_deref().is_some_and(Self::is_set)
             || self.lease_guard.as_ref().is_some_and(|lease_guard| !lease_guard.is_held())
     }
 
     /// Waits until cancellation is requested or the lease is lost.
     pub async fn wait(&self) {
-        match &self.lease_guard {
-            Some(lease_guard) => tokio::select! {
-                () = self.wait_for_requests(1) => {}
-                () = lease_guard.wait() => {}
-            },
-            None => self.wait_for_requests(1).await,
+        let lost_lease = OptionFuture::from(self.lease_guard.as_ref().map(|guard| guard.wait()));
+        let preempted = OptionFuture::from(self.preemption.as_ref().map(|other| other.wait_for_requests(1)));
+        tokio::select! {
+            biased;
+            () = self.wait_for_requests(1) => {}
+            Some(()) = lost_lease => {}
+            Some(()) = preempted => {}
         }
     }
 

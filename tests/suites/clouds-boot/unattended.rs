@@ -45,6 +45,8 @@ fn gcp_masters_scale_update_and_repair_the_cluster() {
     world.set("groups.masters.count", json!(3));
     world.remove("groups.public");
     world.set("timeouts.heartbeat", json!("40s"));
+    // Longer than the test waits for anything.
+    world.set("timeouts.drain", json!("30m"));
     world.set("software.db", json!({ "chart": "castrum/postgresql" }));
     disable_monitoring(world);
 
@@ -64,6 +66,7 @@ fn gcp_masters_scale_update_and_repair_the_cluster() {
             scenario("terminated master", &|_| terminated_node_is_replaced(&cloud, "masters-1")),
             scenario("OS update", &|_| masters_reboot_themselves(&cloud)),
             scenario("terminated agent", &|_| terminated_node_is_replaced(&cloud, "agents-1")),
+            scenario("slow drain", &|_| slow_drain_gets_no_volume_and_yields_to_new_pods(&cloud)),
             teardown("destroy", &|world| {
                 world.destroy_ok();
                 cloud.inventory().assert_eq(&before, "after `destroy`");
@@ -205,6 +208,52 @@ fn node_leaves_with_its_rows(cloud: &BootedCloud) {
     await_event(cloud, "ScaleDown", "the node leaves");
     await_ready_nodes(world, 4);
     stop_writer(world);
+}
+
+fn slow_drain_gets_no_volume_and_yields_to_new_pods(cloud: &BootedCloud) {
+    let world = &cloud.world;
+    let workload = |kind: &str, name: &str, mut spec: Value| {
+        let command = ["/bin/sh", "-c", "trap '' TERM; while :; do sleep 1; done"];
+        spec["containers"] = json!([{ "name": "main", "image": SYSTEM_IMAGE, "command": command }]);
+        let labels = json!({ "app": name });
+        let spec = json!({ "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": spec } });
+        world.apply_object(
+            &json!({ "apiVersion": "apps/v1", "kind": kind, "metadata": { "name": name }, "spec": spec }),
+        );
+    };
+    let on_spare = json!({ "castrum.internal/group": "spare" });
+
+    world.kubectl_line("cordon agents-1");
+    workload("Deployment", "stubborn", json!({ "terminationGracePeriodSeconds": 3600 }));
+    await_watch(cloud, "a pod on a new node", || {
+        world.try_kubectl_line("get deployment stubborn").is_ok_and(|table| table.contains("1/1"))
+    });
+    world.kubectl_line("uncordon agents-1");
+    await_watch(cloud, "the drain", || {
+        world
+            .try_kubectl_line("get pods --selector=app=stubborn")
+            .is_ok_and(|table| table.contains("Terminating"))
+    });
+
+    let request =
+        json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    world.apply_object(&json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": "late" }, "spec": request }));
+    let volumes = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "late" } }]);
+    workload("DaemonSet", "late", json!({ "nodeSelector": on_spare, "volumes": volumes }));
+    let events = ["get", "events", "--field-selector=involvedObject.name=late,reason=ProvisioningFailed"];
+    world.await_kubectl(&events, |table| table.contains("cordoned"));
+    assert!(!world.kubectl_line("get persistentvolumes").contains("default/late"));
+    world.kubectl_line("delete daemonset,persistentvolumeclaim late");
+
+    workload("Deployment", "urgent", json!({ "nodeSelector": on_spare }));
+    let pending_since = Instant::now();
+    await_watch(cloud, "a second instance", || instance(cloud, "spare-2").is_some());
+    print_uncaptured(format!(
+        "during a drain, the instance was created {:.0?} after the pod",
+        pending_since.elapsed()
+    ));
+    world.await_field("node/spare-1", "{.spec.unschedulable}", "");
+    world.await_field("deployment/urgent", "{.status.readyReplicas}", "1");
 }
 
 /// The masters download Helm for that, here from a channel on the emulated internet.

@@ -53,8 +53,9 @@ struct GrowthFailure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoiningNode {
     Healthy,
+    /// Its machine is starting, or a stopped run has not created it yet.
     Booting,
-    /// It has no machine, or has not become healthy in time.
+    /// It has not become healthy in time.
     Failed,
 }
 

@@ -43,6 +43,8 @@ pub(crate) struct Operation<'a> {
     pub(super) recorder: Recorder,
     /// `None` in a dry run, which blocks no other command, and in a nested operation.
     lock: Option<CommandLock>,
+    /// Stops the run like a cancellation by the user.
+    pub(crate) preemption: Option<Cancel>,
 }
 
 /// How a run of the engine ended.
@@ -102,7 +104,15 @@ impl<'a> Operation<'a> {
         let run_id = format!("{:x}-{:x}", unix_seconds(), std::process::id());
         project.check_bucket()?;
         if frontend.is_dry_run() {
-            return Ok(Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: None });
+            return Ok(Self {
+                context,
+                frontend,
+                verb,
+                run_id,
+                recorder: Recorder::default(),
+                lock: None,
+                preemption: None,
+            });
         }
 
         project.create_work_dir()?;
@@ -124,8 +134,15 @@ impl<'a> Operation<'a> {
                 taken => break taken?,
             }
         };
-        let operation =
-            Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: Some(guard) };
+        let operation = Self {
+            context,
+            frontend,
+            verb,
+            run_id,
+            recorder: Recorder::default(),
+            lock: Some(guard),
+            preemption: None,
+        };
 
         if let Some(remote) = project.remote() {
             let wait = |lease: &Lease| {
@@ -152,7 +169,15 @@ impl<'a> Operation<'a> {
     /// Another run under this operation's lock, with its own entry in the journal.
     pub(crate) fn nested<'b>(&'b self, context: &'b Context, verb: &'static str) -> Operation<'b> {
         let run_id = format!("{}-{verb}", self.run_id);
-        Operation { context, verb, run_id, recorder: Recorder::default(), lock: None, ..*self }
+        Operation {
+            context,
+            verb,
+            run_id,
+            recorder: Recorder::default(),
+            lock: None,
+            preemption: None,
+            ..*self
+        }
     }
 
     /// Opens the journal and emits the first event of the run.
@@ -192,9 +217,19 @@ impl<'a> Operation<'a> {
             None => Arc::new(Noop),
         };
         let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
-        let cancel = self.frontend.cancellation().with_lease_guard(lease);
+        let cancel =
+            self.frontend.cancellation().with_lease_guard(lease).with_preemption(self.preemption.clone());
         let sites = sites.removing_only(approval.removals());
-        Engine { clock: sites.clock(), sites, fleet, project, events, cancel, evacuations: None, deletions: None }
+        Engine {
+            clock: sites.clock(),
+            sites,
+            fleet,
+            project,
+            events,
+            cancel,
+            evacuations: None,
+            deletions: None,
+        }
     }
 
     /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself

@@ -1,6 +1,6 @@
 //! Reads the input of the autoscaler, and records its decisions as events.
 
-use castrum_autoscaler::{Objects, is_unschedulable};
+use castrum_autoscaler::{Objects, is_unschedulable, trim_daemon_set, trim_pod};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::Client;
 use kube::api::ListParams;
@@ -15,12 +15,12 @@ const MAX_NOTE_CHARS: usize = 1000;
 /// Lists the pods before the Nodes, so that the Node of every pod is known.
 pub async fn read_objects(client: &Client) -> Result<Objects, Error> {
     let live = ListParams::default().fields("status.phase!=Succeeded,status.phase!=Failed");
-    let pods = client.all().list_with(live).await?;
+    let pods = client.all().list_trimmed(live, trim_pod).await?;
 
     Ok(Objects {
         pods,
         nodes: client.all().list_all().await?,
-        daemon_sets: client.all().list_all().await?,
+        daemon_sets: client.all().list_trimmed(ListParams::default(), trim_daemon_set).await?,
         quotas: client.all().list_all().await?,
         budgets: client.all().list_all().await?,
         namespaces: client.all().list_all().await?,
@@ -32,7 +32,8 @@ pub async fn read_objects(client: &Client) -> Result<Objects, Error> {
 
 /// The UIDs of the pods for which the scheduler has found no node.
 pub async fn unschedulable_pods(client: &Client) -> Result<Vec<String>, Error> {
-    let unbound = client.all::<Pod>().list_with(ListParams::default().fields("spec.nodeName=")).await?;
+    let unbound =
+        client.all::<Pod>().list_trimmed(ListParams::default().fields("spec.nodeName="), trim_pod).await?;
     Ok(unbound.into_iter().filter(is_unschedulable).filter_map(|pod| pod.metadata.uid).collect())
 }
 

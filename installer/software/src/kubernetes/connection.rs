@@ -9,6 +9,7 @@ use castrum_kube_api::tolerant::DepthLimit;
 use castrum_state::text::{chain, clean};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kube::client::Body;
 use kube::{Client, Config};
 use rustls::pki_types::CertificateDer;
@@ -23,6 +24,16 @@ const THROTTLED_RETRIES: usize = 10;
 const THROTTLED_DELAY: Duration = Duration::from_secs(1);
 /// The longest that a throttled request waits, over all its retries.
 const THROTTLED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An extension of a request, with the size in bytes above which its response is not read.
+#[derive(Clone, Copy)]
+pub(super) struct ResponseLimit(pub(super) usize);
+
+impl ResponseLimit {
+    pub(super) fn has_caused(error: &kube::Error) -> bool {
+        matches!(error, kube::Error::Service(cause) if cause.is::<LengthLimitError>())
+    }
+}
 
 /// A client that connects to `address` without a proxy, and expects a certificate for `server_name` from `ca`.
 /// `identity` is the client's certificate followed by its key. Both are in PEM.
@@ -74,9 +85,10 @@ async fn send_with_retries(client: Client, request: Request<Body>) -> kube::Resu
 
 /// Reads the whole response within the timeout, so the client cannot watch.
 async fn send(client: &Client, request: Request<Body>) -> kube::Result<Response<Body>> {
+    let limit = request.extensions().get::<ResponseLimit>().map_or(usize::MAX, |limit| limit.0);
     let exchange = async {
         let (head, body) = client.send(request).await?.into_parts();
-        let mut bytes = body.collect_bytes().await?;
+        let mut bytes = Limited::new(body, limit).collect().await.map_err(kube::Error::Service)?.to_bytes();
         if head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"))
         {
             bytes = DepthLimit::default().filter(&bytes).into();

@@ -12,12 +12,15 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::connection::ResponseLimit;
 use crate::{Error, ErrorKind};
 
 /// Only the metadata of an object. An `Api<Meta<K>>` transfers nothing else.
 pub type Meta<K> = kube::api::PartialObjectMeta<K>;
 
 const PAGE_SIZE: u32 = 500;
+/// A tenant's object can have 1.5 MiB, so a page that is larger than this is read again with fewer items.
+const MAX_PAGE_BYTES: usize = 8 << 20;
 
 pub trait ClientExt {
     /// A cluster-scoped kind, or a kind in all namespaces.
@@ -72,7 +75,12 @@ impl<K: Resource> ObjectExt for K {}
 pub trait ApiExt<K> {
     /// Reads all pages. Empty if the API does not serve the kind. Skips a namespaced object that cannot be decoded,
     /// except a claim or a Secret.
-    async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error>;
+    async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error> {
+        self.list_trimmed(params, |_| {}).await
+    }
+
+    /// Like [`Self::list_with`], and calls `trim` on each object as it arrives.
+    async fn list_trimmed(&self, params: ListParams, trim: fn(&mut K)) -> Result<Vec<K>, Error>;
 
     async fn list_all(&self) -> Result<Vec<K>, Error> {
         self.list_with(ListParams::default()).await
@@ -107,7 +115,7 @@ pub trait ApiExt<K> {
 }
 
 impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
-    async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error> {
+    async fn list_trimmed(&self, params: ListParams, trim: fn(&mut K)) -> Result<Vec<K>, Error> {
         let (client, collection) = parts(self);
         // A missing claim would let its volume be deleted, and Helm would still read a record that we have missed.
         let must_be_complete =
@@ -117,7 +125,10 @@ impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
         let mut accept = |item: Value| {
             let is_namespaced = item["metadata"]["namespace"].is_string();
             match decode(item) {
-                Ok(object) => objects.push(object),
+                Ok(mut object) => {
+                    trim(&mut object);
+                    objects.push(object);
+                }
                 Err(error) if is_namespaced && !must_be_complete => tracing::warn!("{error}, and is ignored"),
                 // A volume or a Node must never seem to be gone.
                 Err(error) => return Err(error),
@@ -195,18 +206,33 @@ async fn read_pages(
     accept: &mut dyn FnMut(Value) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let list = if only_metadata { Request::list_metadata } else { Request::list };
-    params.limit = Some(PAGE_SIZE);
+    let mut limit = PAGE_SIZE;
 
-    while let Some(mut page) = send(client, list(collection, &params)).await? {
+    loop {
+        params.limit = Some(limit);
+        let mut request = list(collection, &params).map_err(kube::Error::BuildRequest)?;
+        if limit > 1 {
+            request.extensions_mut().insert(ResponseLimit(MAX_PAGE_BYTES));
+        }
+        let text = Box::pin(client.request_text(request)).await;
+        if text.as_ref().is_err_and(ResponseLimit::has_caused) {
+            limit = limit.div_ceil(8);
+            continue;
+        }
+        let Some(text) = optional(text)? else { return Ok(()) };
+        if text.len() < MAX_PAGE_BYTES / 4 {
+            limit = PAGE_SIZE.min(limit * 2);
+        }
+
+        let mut page: Value = serde_json::from_str(&text).map_err(kube::Error::SerdeError)?;
         if let Some(Value::Array(items)) = page.get_mut("items") {
             items.drain(..).try_for_each(&mut *accept)?;
         }
         match page["metadata"]["continue"].as_str() {
-            None | Some("") => break,
+            None | Some("") => return Ok(()),
             Some(token) => params.continue_token = Some(token.to_owned()),
         }
     }
-    Ok(())
 }
 
 /// Returns `None` for the status 404.

@@ -9,6 +9,7 @@ mod repair;
 mod scaling;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 
 use castrum_kube_api::backups::BackupProblem;
 use castrum_model::names::NodeName;
@@ -19,6 +20,7 @@ use itertools::Itertools;
 
 use crate::access::health::observe_api;
 use crate::access::preview::Preview;
+use crate::cancel::Cancel;
 use crate::change::backups::health::BackupHealth;
 use crate::change::data_loss::observe_volumes;
 use crate::change::frontend::Frontend;
@@ -158,7 +160,7 @@ impl Watch {
         frontend: &dyn Frontend,
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
-        let operation = Operation::begin(context, frontend, WATCH)?;
+        let mut operation = Operation::begin(context, frontend, WATCH)?;
         let mut observation = Box::pin(self.observe(&operation)).await?;
         pass.alerts.extend(observation.hold.iter().chain(&observation.obstacle).cloned());
         pass.alerts
@@ -186,7 +188,7 @@ impl Watch {
         // A simulated site saves its state when it is dropped, which after the run would undo the repair.
         drop(observation);
         match repair {
-            Some(repair) => Box::pin(self.run(&operation, repair, pass)).await,
+            Some(repair) => Box::pin(self.run(&mut operation, repair, pass)).await,
             None => Ok(()),
         }
     }
@@ -209,7 +211,8 @@ impl Watch {
         if observation.is_paused() || observation.obstacle.is_some() {
             return Ok(observation);
         }
-        scaling::end_changes(context, &observation)?;
+        let scaling = observation.record.state.scaling().clone();
+        scaling::end_changes(context, &observation.preview, scaling, observation.plan.now)?;
         os_updates::end_stopped_batch(context, &observation)?;
 
         let record = context.existing_record()?;
@@ -268,14 +271,17 @@ impl Watch {
     ) -> Result<Option<Repair>, Error> {
         let Observation { record, preview, plan, nodes, .. } = observation;
         let has_steps = has_possible_steps(preview, plan, nodes);
-        let is_intact = !has_steps && nodes.iter().all(|node| !node.is_down);
+        let has_down_nodes = nodes.iter().any(|node| node.is_down);
+        let is_intact = !has_steps && !has_down_nodes;
 
         let scaling = Box::pin(self.autoscaler.decide(context, observation, is_intact)).await;
         let scaling = pass.unless_failed(scaling).flatten();
 
-        if has_steps {
+        let adds_nodes = matches!(scaling, Some(Repair::AddNodes(_)));
+        // The run that adds nodes also takes the other steps, but may not replace a machine that had volumes.
+        if has_steps && (has_down_nodes || !adds_nodes) {
             repairs.push(Repair::Platform);
-        } else if !matches!(scaling, Some(Repair::AddNodes(_))) {
+        } else if !adds_nodes {
             repairs.extend(record.state.repairs().may_have_lost_claims.then_some(Repair::Restore));
             let is_needed = Box::pin(needs_software_repair(context, preview, record, pass)).await;
             repairs.extend((pass.unless_failed(is_needed) == Some(true)).then_some(Repair::Software));
@@ -290,14 +296,31 @@ impl Watch {
     }
 
     /// A failed repair backs off in this process. The state has the failures of scaling and of OS updates.
+    ///
+    /// A run that scales stops early if further pods need nodes. The next pass then ends or continues it.
     async fn run(
         &mut self,
-        operation: &Operation<'_>,
+        operation: &mut Operation<'_>,
         repair: Repair,
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
         let context = operation.context;
-        let result = match Box::pin(repair.run(operation)).await {
+        let (preempter, preemption) = Cancel::new();
+        operation.preemption = Some(preemption);
+        let preempt = async {
+            if matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes { .. }) {
+                Box::pin(self.autoscaler.await_further_demand(context)).await;
+                preempter.cancel();
+            }
+            std::future::pending::<Infallible>().await
+        };
+
+        let result = tokio::select! {
+            biased;
+            result = Box::pin(repair.run(operation)) => result,
+            never = preempt => match never {},
+        };
+        let result = match result {
             Err(error) if error.class == ErrorClass::Interrupted => return Err(error),
             result => result.map(|action| pass.actions.extend(action)),
         };
@@ -305,10 +328,8 @@ impl Watch {
         match (&repair, result) {
             (Repair::UpdateOs(nodes), result) => os_updates::record_result(context, nodes, result)?,
             (Repair::AddNodes(_) | Repair::RemoveNodes { .. }, Err(error)) => {
-                pass.actions.push(Box::pin(self.autoscaler.record_failure(context, &repair, &error)).await?);
-                // A person's `apply` could otherwise come first, and would repeat the change.
-                let observation = Box::pin(Observation::take(operation, context.existing_record()?)).await?;
-                scaling::end_changes(context, &observation)?;
+                pass.actions
+                    .push(Box::pin(self.autoscaler.record_failure(operation, &repair, &error)).await?);
             }
             (_, Ok(())) => drop(self.failures.remove(&repair)),
             (_, Err(error)) => self.failures.entry(repair).or_default().record_failure(&error),

@@ -33,8 +33,9 @@ impl Stub {
                 let request = lines.next_line().await.unwrap().unwrap();
                 targets.lock().unwrap().push(request.split(' ').nth(1).unwrap().to_owned());
 
-                writer.write_all(response.as_bytes()).await.unwrap();
-                writer.shutdown().await.unwrap();
+                // The client stops reading a response that is too large.
+                let _ = writer.write_all(response.as_bytes()).await;
+                let _ = writer.shutdown().await;
                 while let Ok(Some(_)) = lines.next_line().await {}
             }
         });
@@ -110,6 +111,15 @@ async fn list_reads_all_pages_despite_a_tenants_bad_objects() {
     let pods = stub.client.all::<Pod>().list_all().await.unwrap();
     assert_eq!(pods.iter().map(Pod::name).collect::<Vec<_>>(), ["late", "web"]);
     assert!(stub.targets()[1].contains("continue=next"));
+}
+
+#[tokio::test]
+async fn page_that_is_too_large_is_read_again_with_fewer_items() {
+    let page = |size| ok(&json!({ "items": [{ "metadata": { "annotations": { "a": "a".repeat(size) } } }] }));
+    let stub = Stub::start(vec![page(8 << 20), page(1)]).await;
+
+    assert_eq!(stub.client.all::<Pod>().list_all().await.unwrap().len(), 1);
+    assert_eq!(stub.targets(), ["/api/v1/pods?&limit=500", "/api/v1/pods?&limit=63"]);
 }
 
 #[tokio::test]

@@ -12,7 +12,10 @@ use castrum_model::resource::{PowerState, Size};
 use castrum_model::status::Phase;
 use castrum_model::volumes::Resources;
 use castrum_planner::lock::{JoiningNode, LeavingNode, ScalingLog, StateChange};
+use castrum_provider::Clock as _;
 use castrum_software::kubernetes::autoscaling::{read_objects, record_event, unschedulable_pods};
+use castrum_state::clock::SystemClock;
+use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::Resource as _;
 use tokio::time::sleep;
@@ -23,6 +26,7 @@ use super::repair::{Repair, save};
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::change::data_loss::observe_volumes;
+use crate::change::operation::Operation;
 use crate::change::volume_moves::planned_node;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
@@ -48,9 +52,10 @@ pub(super) struct Autoscaler {
     known_pods: BTreeSet<String>,
     /// Grows while early passes add no node, so that a tenant's pods cannot keep the providers' APIs busy.
     wake_delay: Duration,
-    /// The Nodes of the removal in progress, and when it was decided.
-    leaving: Vec<ObjectReference>,
-    decided_at: Timestamp,
+    /// The groups as they are once the last decision has been carried out.
+    groups: Vec<Group>,
+    /// The Nodes of the removal in progress.
+    leaving: BTreeMap<NodeName, ObjectReference>,
 }
 
 struct Event {
@@ -80,6 +85,26 @@ impl Autoscaler {
         }
     }
 
+    /// Returns when pods need more nodes than the last decision has added.
+    pub(super) async fn await_further_demand(&mut self, context: &Context) {
+        loop {
+            self.await_unschedulable_pod(context).await;
+            let Ok(mut objects) = objects(context).await else { continue };
+
+            let now = SystemClock.now();
+            self.attempts.take_futile_pods(&mut objects, &self.groups, now);
+            if !decide(&objects, &self.groups, now).additions.is_empty() {
+                return self.wake_soon();
+            }
+        }
+    }
+
+    /// Lets any unschedulable pod start the next pass, even one that is known.
+    fn wake_soon(&mut self) {
+        self.known_pods.clear();
+        self.wake_delay = Duration::ZERO;
+    }
+
     /// Returns the addition or the removal that is due. Nodes are removed only while the platform `is_intact`.
     pub(super) async fn decide(
         &mut self,
@@ -106,59 +131,85 @@ impl Autoscaler {
         decision.unhelped.extend(futile.iter().map(|pod| (pod, FUTILE.to_owned())));
         self.attempts.record(&decision);
 
+        let mut added: Vec<_> = decision.additions.keys().copied().cloned().collect();
+        let growing = groups.iter().filter(|group| !group.is_paused);
+        added.extend(
+            growing.flat_map(|group| group.members.keys()).filter(|node| log.is_joining(node)).cloned(),
+        );
+
         log.observe_unneeded(&if is_intact { decision.unneeded.clone() } else { BTreeSet::new() }, plan.now);
-        let due = if decision.additions.is_empty() {
-            due_removals(context, &groups, &log, plan.now)
-        } else {
-            Vec::new()
-        };
+        let due = if added.is_empty() { due_removals(context, &groups, &log, plan.now) } else { Vec::new() };
         save(context, StateChange::SetScaling(log))?;
 
-        let is_due = |node: &&Node| due.iter().any(|name| label(node, NODE_LABEL) == Some(name.as_str()));
-        self.leaving = objects.nodes.iter().filter(is_due).map(|node| node.object_ref(&())).collect();
-        self.decided_at = plan.now;
+        let reference = |name: &NodeName| {
+            let node = objects.nodes.iter().find(|node| label(node, NODE_LABEL) == Some(name.as_str()))?;
+            Some((name.clone(), node.object_ref(&())))
+        };
+        self.leaving = due.iter().filter_map(reference).collect();
         let events = self.events(&decision);
-        self.send(context, events).await;
+        self.send(context, events, plan.now).await;
 
-        if !decision.additions.is_empty() {
-            self.wake_delay = Duration::ZERO;
-            return Ok(Some(Repair::AddNodes(decision.additions.into_keys().cloned().collect())));
+        self.groups = groups;
+        if added.is_empty() {
+            return Ok((!due.is_empty()).then_some(Repair::RemoveNodes { nodes: due, decided_at: plan.now }));
         }
-        Ok((!due.is_empty()).then_some(Repair::RemoveNodes { nodes: due, decided_at: plan.now }))
+        for group in &mut self.groups {
+            group.boot(&added);
+        }
+        self.wake_soon();
+        Ok(Some(Repair::AddNodes(added)))
     }
 
-    /// Delays the next attempt, and returns a sentence about the failure.
+    /// Delays the next attempt for the nodes that a failed run has not added or removed. Returns a sentence about the failure.
     pub(super) async fn record_failure(
         &mut self,
-        context: &Context,
+        operation: &Operation<'_>,
         repair: &Repair,
         error: &Error,
     ) -> Result<String, Error> {
+        let context = operation.context;
+        let Observation { record, preview, plan, .. } =
+            Box::pin(Observation::take(operation, context.existing_record()?)).await?;
         let cause = error.summary();
-        let mut log = context.existing_record()?.state.scaling().clone();
-        let (verb, nodes) = match repair {
-            Repair::AddNodes(nodes) => ("add", nodes.as_slice()),
-            Repair::RemoveNodes { nodes, .. } => ("remove", nodes.as_slice()),
-            _ => return Ok(cause),
-        };
-        for node in nodes {
-            match repair {
-                Repair::AddNodes(_) => log.record_failure(node, &cause, self.decided_at),
-                _ => log.postpone_removal(node, self.decided_at),
+        let mut log = record.state.scaling().clone();
+
+        let mut failed = Vec::new();
+        let mut events = Vec::new();
+        if let Repair::AddNodes(nodes) = repair {
+            failed.extend(nodes.iter().filter(|node| !has_joined(&preview, node, plan.now)));
+            for node in &failed {
+                log.record_failure(node, &cause, plan.now);
+                if log.is_joining(node) && !has_machine(&preview, node) {
+                    log.remove(node, plan.now);
+                }
+            }
+        } else if let Repair::RemoveNodes { nodes, .. } = repair {
+            failed.extend(nodes.iter().filter(|node| has_machine(&preview, node)));
+            for node in &failed {
+                log.postpone_removal(node, plan.now);
+                let object = self.leaving.remove(*node);
+                events.extend(object.map(|object| Event {
+                    object,
+                    reason: "ScaleDownFailed",
+                    note: cause.clone(),
+                }));
             }
         }
-        save(context, StateChange::SetScaling(log))?;
+        // A person's `apply` could come before the next pass, and would repeat the change.
+        end_changes(context, &preview, log, plan.now)?;
+        self.send(context, events, plan.now).await;
 
-        let failed = |object| Event { object, reason: "ScaleDownFailed", note: cause.clone() };
-        let events = std::mem::take(&mut self.leaving).into_iter().map(failed).collect();
-        self.send(context, events).await;
-        Ok(format!("failed to {verb} {}: {cause}", nodes.join(", ")))
+        let verb = if matches!(repair, Repair::AddNodes(_)) { "add" } else { "remove" };
+        Ok(match failed.as_slice() {
+            [] => format!("scaled the cluster, but another step has failed: {cause}"),
+            nodes => format!("failed to {verb} {}: {cause}", nodes.iter().join(", ")),
+        })
     }
 
     /// The reasons are those of upstream's Cluster Autoscaler, except `ScaleDownBlocked`.
     fn events(&self, decision: &Decision<'_>) -> Vec<Event> {
         let mut events = Vec::new();
-        for object in self.leaving.iter().cloned() {
+        for object in self.leaving.values().cloned() {
             let note =
                 "the node leaves, because it is less than half full and its pods fit elsewhere".to_owned();
             events.push(Event { object, reason: "ScaleDown", note });
@@ -181,8 +232,7 @@ impl Autoscaler {
     }
 
     /// Only logs a failure, because no decision depends on an event.
-    async fn send(&mut self, context: &Context, mut events: Vec<Event>) {
-        let now = self.decided_at;
+    async fn send(&mut self, context: &Context, mut events: Vec<Event>, now: Timestamp) {
         let key = |event: &Event| (event.object.uid.clone(), event.note.clone());
         self.sent.retain(|_, sent_at| now.since(*sent_at) < EVENT_REPEAT_MS);
         events.retain(|event| !self.sent.contains_key(&key(event)));
@@ -245,8 +295,9 @@ impl GroupSource<'_> {
     fn group(&self, name: &GroupName, group: &blueprint::Group, log: &mut ScalingLog) -> Group {
         let Preview { desired, observed, .. } = self.preview;
         let members = desired.nodes.iter().filter(|(_, node)| node.group == *name).map(|(name, node)| {
+            let is_booting = log.is_joining(name) || is_new(self.preview, name, self.now);
             let member = Member {
-                booting: is_new(self.preview, name, self.now).then(|| planned_node(name, node).to_node(name)),
+                booting: is_booting.then(|| planned_node(name, node).to_node(name)),
                 has_local_volumes: self.volume_nodes.contains(name),
                 was_unneeded: log.is_unneeded(name),
             };
@@ -315,30 +366,38 @@ fn is_healthy(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
     })
 }
 
-/// Records the outcome of earlier additions and removals, whether their runs have ended or were killed.
-pub(super) fn end_changes(context: &Context, observation: &Observation) -> Result<(), Error> {
-    let Observation { record, preview, plan, .. } = observation;
-    let has_machine =
-        |name: &NodeName| preview.observed.machine_paths().any(|path| path.name == name.as_str());
-    let mut log = record.state.scaling().clone();
+fn has_machine(preview: &Preview, name: &NodeName) -> bool {
+    preview.observed.machine_paths().any(|path| path.name == name.as_str())
+}
 
-    let leaving = |name: &NodeName| match (has_machine(name), is_healthy(preview, name, plan.now)) {
+fn has_joined(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
+    has_machine(preview, name) && is_healthy(preview, name, now)
+}
+
+/// Saves `log` with the outcome of earlier additions and removals, whether their runs have ended or were stopped.
+pub(super) fn end_changes(
+    context: &Context,
+    preview: &Preview,
+    mut log: ScalingLog,
+    now: Timestamp,
+) -> Result<(), Error> {
+    let leaving = |name: &NodeName| match (has_machine(preview, name), is_healthy(preview, name, now)) {
         (false, _) => LeavingNode::Deleted,
         (true, true) => LeavingNode::Healthy,
         (true, false) => LeavingNode::Unhealthy,
     };
-    log.end_removals(leaving, plan.now);
+    log.end_removals(leaving, now);
 
     let joining = |name: &NodeName| {
-        if has_machine(name) && is_healthy(preview, name, plan.now) {
+        if has_joined(preview, name, now) {
             JoiningNode::Healthy
-        } else if is_new(preview, name, plan.now) {
+        } else if !has_machine(preview, name) || is_new(preview, name, now) {
             JoiningNode::Booting
         } else {
             JoiningNode::Failed
         }
     };
-    log.end_additions(joining, plan.now);
+    log.end_additions(joining, now);
     save(context, StateChange::SetScaling(log))
 }
 
