@@ -177,6 +177,15 @@ impl Desired {
         &self.components_by_kind[&kind]
     }
 
+    /// The components that some declared node runs. The masters would delete the bundles of the others after an hour.
+    pub fn used_components(&self) -> BTreeSet<&ComponentName> {
+        if self.nodes.values().any(|node| node.role != node.next_role) {
+            return self.renderer.names().collect();
+        }
+        let kinds: BTreeSet<_> = self.nodes.values().map(DesiredNode::kind).collect();
+        kinds.into_iter().flat_map(|kind| self.components(kind)).collect()
+    }
+
     pub fn preflight_of(&self, node: &DesiredNode) -> &Arc<Preflight> {
         &self.preflight[&(node.kind(), node.architecture)]
     }

@@ -246,6 +246,15 @@ impl Context {
         self.artifact_store.collect_garbage(&keep, GC_MIN_AGE)
     }
 
+    /// On a master, downloads the programs that only other nodes run. They are uploaded to one master, and must outlive it.
+    pub async fn replicate_software(&self) {
+        for blob in self.cluster.relay.iter().flat_map(Relay::software) {
+            if let Err(error) = self.artifact_store.fetch(&blob).await {
+                tracing::debug!(%error, "failed to replicate a blob");
+            }
+        }
+    }
+
     /// On a master, removes backup snapshots that no manifest has referenced for `unreferenced_for`. This does not
     /// wait for garbage collection, because snapshots are unencrypted and every master receives a copy.
     pub fn remove_unused_snapshots(&self, unreferenced_for: Duration) -> Result<(), ArtifactStoreError> {

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use castrum_model::manifest::{Peer, SignedManifest};
+use castrum_model::manifest::{Blob, Peer, SignedManifest};
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::status::NodeStatus;
 use castrum_model::trust::JoinRequest;
@@ -169,6 +169,12 @@ impl Relay {
 
     pub(crate) fn blobs(&self) -> BTreeSet<Digest> {
         lock(&self.state).manifests.blobs()
+    }
+
+    /// Like [`Self::blobs`], without the snapshots.
+    pub(crate) fn software(&self) -> Vec<Blob> {
+        let software = lock(&self.state).manifests.software();
+        software.into_iter().map(|(digest, size)| Blob { digest, size }).collect()
     }
 
     /// Returns the backup snapshots that manifests stopped referencing at least `unreferenced_for` ago. Each

@@ -114,6 +114,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let trial = self_update.is_on_trial().then(|| paths.clone());
     tokio::spawn(pass_trial_and_follow(Arc::clone(&context), trial, offer));
     tokio::spawn(api::follow_revocations(Arc::clone(&context)));
+    tokio::spawn(replicate_software(Arc::clone(&context)));
     tokio::spawn(api::report(context));
 
     Converger::new(Arc::new(executor), machine, self_update, status_sender, accept).run(offered, stop).await;
@@ -125,6 +126,14 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     let listener = bind_any(port, TcpListener::bind).await?;
     SockRef::from(&listener).set_tcp_mss(UNDERLAY_SEGMENT)?;
     Ok(listener)
+}
+
+async fn replicate_software(context: Arc<Context>) {
+    const INTERVAL: std::time::Duration = std::time::Duration::from_mins(1);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        context.replicate_software().await;
+    }
 }
 
 /// Polls for this node's manifests. After a self-update, first waits until a master has its status and its

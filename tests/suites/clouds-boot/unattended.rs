@@ -276,6 +276,7 @@ fn release_is_repaired(cloud: &BootedCloud) {
     world.kubectl_line("get service db");
 }
 
+/// No package can be downloaded, so the remaining masters must have every bundle that a new node needs.
 fn terminated_node_is_replaced(cloud: &BootedCloud, node: &str) {
     let old = instance(cloud, node);
     cloud.ask::<Value>("terminate", json!({ "node": node }));

@@ -40,7 +40,7 @@ pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> Uploa
 fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
     let renderer = &draft.desired.renderer;
     let dependents = transitive_dependents(renderer);
-    let mut names: Vec<_> = renderer.names().collect();
+    let mut names = Vec::from_iter(draft.desired.used_components());
     names.sort_by_key(|name| (Reverse(dependents[name].len()), renderer.wave(name), *name));
     let mut blobs = Vec::new();
     let snapshots = draft.desired.state.restores().values().map(|restore| &restore.snapshot);

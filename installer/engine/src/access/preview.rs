@@ -131,7 +131,7 @@ impl Preview {
         let heartbeats = self.desired.masters().filter_map(|(node, _)| self.observed.heartbeat(node));
         let stored: BTreeSet<_> = heartbeats.flat_map(|heartbeat| &heartbeat.status.blobs).collect();
         let mut unneeded = pinned_bundles(pins);
-        let locked = self.desired.renderer.names().filter_map(|name| pins.components.get(name));
+        let locked = self.desired.used_components().into_iter().filter_map(|name| pins.components.get(name));
         for bundle in locked.flat_map(LockedComponent::builds).flat_map(|build| &build.bundle) {
             if !stored.contains(&bundle.digest) {
                 unneeded.remove(&bundle.digest);

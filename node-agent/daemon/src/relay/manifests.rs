@@ -43,7 +43,8 @@ pub(super) struct Manifests {
 #[derive(Debug)]
 struct IndexEntry {
     published: ManifestVersion,
-    blobs: BTreeSet<Digest>,
+    /// The size of each, in bytes.
+    blobs: BTreeMap<Digest, u64>,
     snapshots: BTreeSet<Digest>,
 }
 
@@ -77,13 +78,22 @@ impl Manifests {
     }
 
     pub(super) fn blobs(&self) -> BTreeSet<Digest> {
-        self.stored.values().flat_map(|stored| stored.blobs.iter().cloned()).collect()
+        self.stored.values().flat_map(|stored| stored.blobs.keys().cloned()).collect()
+    }
+
+    /// The bundles and agent binaries of all manifests, with their sizes.
+    pub(super) fn software(&self) -> BTreeMap<Digest, u64> {
+        let blobs = self
+            .stored
+            .values()
+            .flat_map(|stored| stored.blobs.iter().filter(|(digest, _)| !stored.snapshots.contains(digest)));
+        blobs.map(|(digest, size)| (digest.clone(), *size)).collect()
     }
 
     /// Whether the node's manifest references the blob as a bundle or as the agent binary.
     pub(super) fn needs_software(&self, node: &NodeName, digest: &Digest) -> bool {
         let stored = self.stored.get(node);
-        stored.is_some_and(|stored| stored.blobs.contains(digest) && !stored.snapshots.contains(digest))
+        stored.is_some_and(|stored| stored.blobs.contains_key(digest) && !stored.snapshots.contains(digest))
     }
 
     pub(super) fn take_unused_snapshots(&mut self, unreferenced_for: Duration) -> BTreeSet<Digest> {
@@ -130,7 +140,7 @@ impl Manifests {
 
     fn index(&mut self, signed: &SignedManifest, head: &ManifestHeader) {
         let published = ManifestVersion { generation: signed.generation, content: signed.content.clone() };
-        let blobs = head.blobs().map(|blob| blob.digest.clone()).collect();
+        let blobs = head.blobs().map(|blob| (blob.digest.clone(), blob.size)).collect();
         let snapshots = head.snapshots().map(|blob| blob.digest.clone()).collect();
         let before = self.stored.insert(signed.node.clone(), IndexEntry { published, blobs, snapshots });
         let now = Instant::now();

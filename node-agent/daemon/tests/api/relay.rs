@@ -264,6 +264,18 @@ async fn master_keeps_blobs_that_its_manifests_reference() {
     assert!(master.ctx.artifact_store.has(&digest) && master.ctx.artifact_store.has(&world.agent));
 }
 
+#[tokio::test]
+async fn every_master_gets_the_bundles_of_the_agents() {
+    let world = TestCluster::new(2);
+    let (first, second) = (world.master(1).await, world.master(2).await);
+    let blob = Blob { digest: Digest::of(b"bundle"), size: 6 };
+    first.ctx.artifact_store.put(&blob.digest, &mut &b"bundle"[..]).unwrap();
+    assert!(world.publish(&second, &[world.manifest("agents-7", 1, Some(blob.clone()))]).await.is_empty());
+
+    second.ctx.replicate_software().await;
+    assert!(second.ctx.artifact_store.has(&blob.digest));
+}
+
 /// A snapshot must not linger: it is unencrypted, and is also uploaded to masters that do not restore it.
 #[tokio::test]
 async fn master_removes_a_snapshot_once_no_manifest_references_it() {
