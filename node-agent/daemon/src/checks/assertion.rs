@@ -507,7 +507,11 @@ mod tests {
         let address = listener.local_addr().unwrap();
         assert_eq!(verdict(Assertion::Tcp(address.to_string())).await.0, Verdict::Ok);
         assert_eq!(verdict(Assertion::Http(http(format!("http://{address}/")))).await.0, Verdict::Unknown);
-        drop(listener);
+
+        // A dropped listener would stay open in a child that another test is just starting.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = closed.local_addr().unwrap();
         assert_eq!(verdict(Assertion::Tcp(address.to_string())).await.0, Verdict::Critical);
         assert_eq!(verdict(Assertion::Http(http(format!("http://{address}/")))).await.0, Verdict::Critical);
         assert_eq!(verdict(Assertion::Tcp("etcd:2379".to_owned())).await.0, Verdict::Unknown);

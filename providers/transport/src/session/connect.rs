@@ -405,9 +405,12 @@ mod tests {
     async fn ipv6_is_used_only_if_ipv4_fails() {
         let [ipv6, ipv4] = ["[::1]:0", "127.0.0.1:0"].map(|address| TcpListener::bind(address).unwrap());
         let addresses = vec![ipv6.local_addr().unwrap(), ipv4.local_addr().unwrap()];
-        assert!(connect_to_any(addresses.clone()).await.unwrap().peer_addr().unwrap().is_ipv4());
+        assert!(connect_to_any(addresses).await.unwrap().peer_addr().unwrap().is_ipv4());
 
-        drop(ipv4);
+        // A dropped listener would stay open in a child that another test is just starting.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let addresses = vec![ipv6.local_addr().unwrap(), closed.local_addr().unwrap()];
         assert!(connect_to_any(addresses).await.unwrap().peer_addr().unwrap().is_ipv6());
     }
 }
