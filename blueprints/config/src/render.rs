@@ -160,6 +160,19 @@ impl Rendered {
         Self { digest: manifest.digest.clone(), content: Content::Complete(Arc::new(manifest)) }
     }
 
+    /// The component with the digest of its node's credentials, so that it restarts when they change.
+    #[must_use]
+    pub fn with_credentials(self, credentials: &Digest) -> Self {
+        match &self.content {
+            Content::OfClass(instance) => instance.with_credentials(credentials).unwrap_or(self),
+            Content::Complete(manifest) if manifest.credentials.as_ref() == Some(credentials) => self,
+            Content::Complete(manifest) => Self::new(ComponentManifest {
+                credentials: Some(credentials.clone()),
+                ..(**manifest).clone()
+            }),
+        }
+    }
+
     /// The node's component. The first call may have to copy it from the node's class.
     pub fn manifest(&self) -> &Arc<ComponentManifest> {
         match &self.content {
@@ -168,7 +181,7 @@ impl Rendered {
         }
     }
 
-    /// Like [`Self::manifest`], but copies nothing. The digest may be another, and texts outside the live config may have
+    /// Like [`Self::manifest`], but copies nothing. The digest and that of the credentials may be others, and texts outside the live config may have
     /// placeholders for the node's names and address. It must not be published.
     pub fn outline(&self) -> &Arc<ComponentManifest> {
         match &self.content {
@@ -1109,6 +1122,15 @@ mod tests {
                 let shared = session.render(name, node).unwrap();
                 assert_eq!(shared.manifest(), alone.manifest(), "{name} on {}", node.name);
                 assert_eq!(shared.digest, alone.digest, "{name} on {}", node.name);
+
+                let [first, second] = [node.name.as_str(), "renewed"].map(|text| Digest::of(text.as_bytes()));
+                let shared = shared.with_credentials(&first).with_credentials(&second);
+                assert_eq!(
+                    shared.manifest(),
+                    alone.with_credentials(&second).manifest(),
+                    "{name} on {}",
+                    node.name
+                );
             }
         }
     }

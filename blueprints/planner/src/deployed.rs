@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_config::render::RenderError;
+use castrum_config::render::{RenderError, Rendered};
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, GroupName, NodeName, Timestamp};
 use castrum_model::status::NodeStatus;
@@ -98,38 +98,55 @@ fn is_before_bootstrap(desired: &Desired, observed: &Observed) -> bool {
 struct Target<'a> {
     manifest: &'a Manifest,
     digests: Vec<&'a Digest>,
+    /// Empty unless `manifest` has only the outlines of these components.
+    rendered: &'a [Rendered],
 }
 
 impl<'a> Target<'a> {
     fn published(manifest: &'a Manifest) -> Self {
-        Self { manifest, digests: manifest.components.iter().map(|component| &component.digest).collect() }
+        Self {
+            manifest,
+            digests: manifest.components.iter().map(|component| &component.digest).collect(),
+            rendered: &[],
+        }
     }
 
     fn pending(content: &'a RenderedNode) -> Self {
         Self {
             manifest: &content.outline,
             digests: content.components.iter().map(|rendered| &rendered.digest).collect(),
+            rendered: &content.components,
         }
+    }
+
+    /// Whether the node runs `component` with the opposite `restartOn.nodeCertificate`. After a renewal, that change restarts it.
+    fn only_restart_rule_differs(&self, component: &ComponentManifest, applied: &Digest) -> bool {
+        let (Some(keys), None) = (&self.manifest.credentials, &component.secrets) else { return false };
+        let rendered = self.rendered.iter().find(|rendered| rendered.outline().name == component.name);
+        let component = rendered.map_or(component, |rendered| rendered.manifest());
+
+        let credentials = component.credentials.is_none().then(|| keys.component_digest());
+        ComponentManifest { credentials, ..component.clone() }.with_digest().digest == *applied
     }
 }
 
 impl DeployedVersions {
     /// Counts each component that the node reports as up to date or differing, compared with `target`.
     fn add_node(&mut self, name: &NodeName, group: &GroupName, status: &NodeStatus, target: &Target<'_>) {
-        let Target { manifest, digests } = target;
+        let Target { manifest, digests, .. } = target;
         let keys_change =
             manifest.credentials.as_ref().map(|keys| &keys.digest) != status.credentials.as_ref();
         for (component, current) in &status.components {
             let deployment = self.entry(component);
-            let target =
+            let wanted =
                 manifest.components.iter().zip(digests).find(|(target, _)| target.name == *component);
-            if target.is_some_and(|(_, digest)| **digest == current.applied) {
+            if wanted.is_some_and(|(_, digest)| **digest == current.applied) {
                 deployment.up_to_date += 1;
                 continue;
             }
-            let is_rekeyed = target.is_some_and(|(target, _)| {
-                (keys_change && target.credentials.is_some())
-                    || only_restart_rule_differs(manifest, target, &current.applied)
+            let is_rekeyed = wanted.is_some_and(|(wanted, _)| {
+                (keys_change && wanted.credentials.is_some())
+                    || target.only_restart_rule_differs(wanted, &current.applied)
             });
             deployment.rekeyed += usize::from(is_rekeyed);
             deployment.differing.entry(group.clone()).or_default().insert(name.clone());
@@ -153,11 +170,4 @@ fn changes_running_component(manifest: &Manifest, status: &NodeStatus) -> bool {
     let mut current = status.components.iter();
     current
         .any(|(name, current)| manifest.component(name).is_none_or(|target| target.digest != current.applied))
-}
-
-/// Whether the node runs `target` with the opposite `restartOn.nodeCertificate`. After a renewal, that change restarts it.
-fn only_restart_rule_differs(manifest: &Manifest, target: &ComponentManifest, applied: &Digest) -> bool {
-    let (Some(keys), None) = (&manifest.credentials, &target.secrets) else { return false };
-    let credentials = target.credentials.is_none().then(|| keys.component_digest());
-    ComponentManifest { credentials, ..target.clone() }.with_digest().digest == *applied
 }

@@ -25,6 +25,9 @@ const IDENTITY: [(&str, char); 4] = [
     ("providerId", '\u{fdd3}'),
 ];
 
+/// Stands for the digest of a node's credentials, which no template reads.
+const CREDENTIALS_PLACEHOLDER: char = '\u{fdd4}';
+
 /// Whether `field` of the variable `node` differs between the nodes of a class.
 pub(crate) fn is_identity(field: &str) -> bool {
     IDENTITY.iter().any(|(name, _)| *name == field)
@@ -37,12 +40,16 @@ pub(super) fn is_host_placeholder(text: &str) -> bool {
 }
 
 fn is_placeholder(character: char) -> bool {
-    IDENTITY.iter().any(|(_, placeholder)| *placeholder == character)
+    character == CREDENTIALS_PLACEHOLDER || IDENTITY.iter().any(|(_, placeholder)| *placeholder == character)
 }
 
-/// A node's values for the fields of [`IDENTITY`].
-#[derive(Debug)]
-pub(super) struct Identity([String; 4]);
+/// A node's values for the placeholders.
+#[derive(Debug, Clone)]
+pub(super) struct Identity {
+    /// In the order of [`IDENTITY`].
+    values: Arc<[String; 4]>,
+    credentials: Option<Digest>,
+}
 
 impl Identity {
     /// Returns `None` if a value would need escaping in JSON, which its placeholder does not get.
@@ -54,7 +61,17 @@ impl Identity {
             node.provider_id().to_owned(),
         ];
         let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
-        values.iter().all(|value| value.bytes().all(is_plain)).then_some(Self(values))
+        values
+            .iter()
+            .all(|value| value.bytes().all(is_plain))
+            .then(|| Self { values: Arc::new(values), credentials: None })
+    }
+
+    fn value(&self, placeholder: char) -> &str {
+        match IDENTITY.iter().position(|(_, other)| *other == placeholder) {
+            Some(index) => &self.values[index],
+            None => self.credentials.as_ref().map_or("", Digest::as_str),
+        }
     }
 }
 
@@ -172,13 +189,40 @@ pub(super) struct ClassComponent {
     json: Pattern,
     /// The part of it that the digest covers.
     digested_json: Pattern,
+    /// The same component for nodes whose credentials have been renewed.
+    with_credentials: OnceLock<Arc<Self>>,
 }
 
 impl ClassComponent {
+    fn new(mut outline: ComponentManifest) -> Arc<Self> {
+        let stand_in = outline.credentials.clone();
+        let pattern = |json: String| match &stand_in {
+            Some(digest) => {
+                Pattern::parse(&json.replace(digest.as_str(), &CREDENTIALS_PLACEHOLDER.to_string()))
+            }
+            None => Pattern::parse(&json),
+        };
+
+        Arc::new(Self {
+            json: pattern(serde_json::to_string(&outline).expect("a component serializes to JSON")),
+            digested_json: pattern(outline.digested_json()),
+            outline: Arc::new(outline),
+            with_credentials: OnceLock::new(),
+        })
+    }
+
+    fn with_credentials(&self) -> &Arc<Self> {
+        self.with_credentials.get_or_init(|| {
+            // A component cannot contain the digest of its own text, so the stand-in occurs only once.
+            let stand_in = Digest::of_json(&*self.outline);
+            Self::new(ComponentManifest { credentials: Some(stand_in), ..(*self.outline).clone() })
+        })
+    }
+
     /// Returns `None` if `outline` cannot serve a class, or does not give the `expected` component for the node with `identity`.
     /// That happens if a setting contains a placeholder, for example.
     pub(super) fn verified(
-        mut outline: ComponentManifest,
+        outline: ComponentManifest,
         identity: Identity,
         expected: &Rendered,
     ) -> Option<Arc<Self>> {
@@ -186,11 +230,7 @@ impl ClassComponent {
             return None;
         }
 
-        let component = Arc::new(Self {
-            json: Pattern::parse(&serde_json::to_string(&outline).ok()?),
-            digested_json: Pattern::parse(&outline.digested_json()),
-            outline: Arc::new(outline),
-        });
+        let component = Self::new(outline);
         let is_readable = component.fill(&identity).is_ok();
         let filled = Self::for_node(&component, identity);
         (is_readable && filled.manifest() == expected.manifest()).then_some(component)
@@ -236,6 +276,17 @@ pub(super) struct ClassInstance {
 }
 
 impl ClassInstance {
+    /// `None` if the component already has these `credentials`.
+    pub(super) fn with_credentials(&self, credentials: &Digest) -> Option<Rendered> {
+        let component = match &self.identity.credentials {
+            Some(own) if own == credentials => return None,
+            Some(_) => &self.component,
+            None => self.component.with_credentials(),
+        };
+        let identity = Identity { credentials: Some(credentials.clone()), ..self.identity.clone() };
+        Some(ClassComponent::for_node(component, identity))
+    }
+
     pub(super) fn outline(&self) -> &Arc<ComponentManifest> {
         &self.component.outline
     }
@@ -252,8 +303,8 @@ impl ClassInstance {
 /// A text with gaps for the values of an [`Identity`].
 #[derive(Debug)]
 struct Pattern {
-    /// The text before each gap, and the index of the gap's value.
-    parts: Vec<(String, usize)>,
+    /// The text before each gap, and the gap's placeholder.
+    parts: Vec<(String, char)>,
     end: String,
 }
 
@@ -261,16 +312,15 @@ impl Pattern {
     fn parse(text: &str) -> Self {
         let mut parts = Vec::new();
         let mut start = 0;
-        for (at, gap) in text.match_indices(is_placeholder) {
-            let index = IDENTITY.iter().position(|(_, placeholder)| gap.starts_with(*placeholder));
-            parts.push((text[start..at].to_owned(), index.expect("the gap is a placeholder")));
-            start = at + gap.len();
+        for (at, gap) in text.char_indices().filter(|(_, character)| is_placeholder(*character)) {
+            parts.push((text[start..at].to_owned(), gap));
+            start = at + gap.len_utf8();
         }
         Self { parts, end: text[start..].to_owned() }
     }
 
     fn fill(&self, identity: &Identity) -> String {
-        let parts = self.parts.iter().flat_map(|(literal, index)| [literal, &identity.0[*index]]);
-        parts.chain([&self.end]).map(String::as_str).collect::<Vec<_>>().concat()
+        let parts = self.parts.iter().flat_map(|(literal, gap)| [literal, identity.value(*gap)]);
+        parts.chain([self.end.as_str()]).collect::<Vec<_>>().concat()
     }
 }

@@ -11,9 +11,7 @@ use castrum_config::render::{
 };
 use castrum_model::availability::Availability;
 use castrum_model::keys::Credentials;
-use castrum_model::manifest::{
-    BakePolicy, ComponentManifest, MANIFEST_FORMAT, Manifest, MemberOperation, Peer,
-};
+use castrum_model::manifest::{BakePolicy, MANIFEST_FORMAT, Manifest, MemberOperation, Peer};
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::resource::CloudInstance;
@@ -280,10 +278,11 @@ impl RenderedNode {
         credentials: Option<Arc<Credentials>>,
     ) -> Self {
         if let Some(digest) = credentials.as_ref().map(|credentials| credentials.component_digest()) {
-            components = components
-                .into_iter()
-                .map(|rendered| with_credentials(&desired.renderer, rendered, &digest))
-                .collect();
+            let add_credentials = |rendered: Rendered| {
+                let reads_them = desired.renderer.depends_on_certificates(&rendered.outline().name);
+                if reads_them { rendered.with_credentials(&digest) } else { rendered }
+            };
+            components = components.into_iter().map(add_credentials).collect();
         }
 
         let agent = &desired.agents[&node.architecture];
@@ -343,21 +342,6 @@ fn render_component(
         Some(restore) => session.with_restore(&rendered, node, &restore.id, &restore.snapshot),
         None => Ok(rendered),
     }
-}
-
-/// Adds the credentials digest to a component that reads the node's certificates or has secret files, so that
-/// it restarts when they change.
-fn with_credentials(renderer: &Renderer, rendered: Rendered, credentials: &Digest) -> Rendered {
-    let component = rendered.outline();
-    if !renderer.depends_on_certificates(&component.name)
-        || component.credentials.as_ref() == Some(credentials)
-    {
-        return rendered;
-    }
-    Rendered::new(ComponentManifest {
-        credentials: Some(credentials.clone()),
-        ..(**rendered.manifest()).clone()
-    })
 }
 
 /// The policy by which a node keeps or rolls back a change. Its timeouts are shorter than the CLI's, so that
