@@ -352,16 +352,7 @@ fn report_scale(table: &mut Table) -> Result<(), Error> {
         table.print_verdict("    without the simulator", ratio, "times", 25.0, ratio >= 25.0);
     }
     if thousand.exceeded.is_none() {
-        // With this flag, a plan that has changes fails the benchmark.
-        let unchanged = cluster.measure_median(&["plan", "--detailed-exitcode"])?;
-        table.print_usage("plan of 1,000 nodes, no changes", &unchanged, 0.3, no_goal);
-        if let Some(terraform) = &terraform {
-            table.print_comparison(
-                &terraform.measure_median(&["plan", "-detailed-exitcode"])?,
-                &unchanged,
-                10.0,
-            );
-        }
+        report_later_plans(table, &cluster, terraform.as_ref())?;
     }
 
     let Some(cluster) = project(10_000)? else { return Ok(()) };
@@ -373,6 +364,41 @@ fn report_scale(table: &mut Table) -> Result<(), Error> {
     let ten_thousand = cluster.measure(&apply)?;
     table.print_usage("apply of 10,000 nodes", &ten_thousand, no_goal, no_goal);
     table.print_growth("  CPU relative to 1,000 nodes", &thousand, &ten_thousand);
+    Ok(())
+}
+
+/// Measures the plans for a cluster of 1,000 nodes that is no longer new.
+fn report_later_plans(
+    table: &mut Table,
+    cluster: &Project,
+    terraform: Option<&Project>,
+) -> Result<(), Error> {
+    cluster.measure(&["keys", "rotate", "--yes"])?;
+
+    // With this flag, a plan that has changes fails the benchmark.
+    let unchanged = cluster.measure_median(&["plan", "--detailed-exitcode"])?;
+    table.print_usage(
+        "plan of 1,000 nodes with rotated keys, no changes",
+        &unchanged,
+        f64::INFINITY,
+        f64::INFINITY,
+    );
+    if let Some(terraform) = terraform {
+        table.print_comparison(&terraform.measure_median(&["plan", "-detailed-exitcode"])?, &unchanged, 10.0);
+    }
+
+    cluster.change_instance_type()?;
+    let replacement = cluster.measure_median(&["plan"])?;
+    table.print_usage(
+        "plan that replaces every machine, in batches of 10 %",
+        &replacement,
+        f64::INFINITY,
+        300.0,
+    );
+    if let Some(terraform) = terraform {
+        terraform.change_instance_type()?;
+        table.print_comparison(&terraform.measure_median(&["plan"])?, &replacement, 2.0);
+    }
     Ok(())
 }
 

@@ -16,20 +16,24 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const MASTERS: u32 = 3;
 const GROUP_SIZE: u32 = 200;
+/// The type of a machine before and after [`Project::change_instance_type`]. Both YAML and HCL accept this syntax.
+const INSTANCE_TYPE: (&str, &str) = ("instanceType: \"small\"", "instanceType: \"large\"");
 const LIMITS: Limits = Limits { seconds: 600, megabytes: 4_000.0 };
 
 /// A temporary directory with a configuration, and the program that reads the configuration.
 pub struct Project {
     program: PathBuf,
     dir: TempDir,
+    file: PathBuf,
 }
 
 impl Project {
     /// A blueprint of `nodes` simulated nodes with the `kubernetes` stack.
     pub fn castrum(nodes: u32) -> Outcome<Self> {
         let mut blueprint = format!(
-            "apiVersion: castrum/v1\nname: scale\nsites: {{ here: {{ provider: sim }} }}\n\
-             stack: {{ name: kubernetes }}\ngroups:\n  masters: {{ role: master, count: {MASTERS} }}\n"
+            "apiVersion: castrum/v1\nname: scale\nsites: {{ here: {{ provider: sim, settings: {{ {} }} }} }}\n\
+             stack: {{ name: kubernetes }}\nrollout: {{ maxUnavailable: 10% }}\ngroups:\n  masters: {{ role: master, count: {MASTERS} }}\n",
+            INSTANCE_TYPE.0
         );
         let agents = nodes.saturating_sub(MASTERS);
         for group in 0..agents.div_ceil(GROUP_SIZE) {
@@ -43,15 +47,22 @@ impl Project {
     /// masters that refer to it, and 96 agents that refer to the masters. Their type is built in, so nothing is downloaded.
     pub fn terraform(program: &str, count: u32) -> Outcome<Self> {
         let mut configuration = String::new();
-        let mut declare = |name: &str, input: &str| {
-            writeln!(configuration, "resource \"terraform_data\" \"{name}\" {{\n  input = {{ {input} }}\n}}")
+        let mut declare = |name: &str, input: &str, trigger: &str| {
+            writeln!(
+                configuration,
+                "resource \"terraform_data\" \"{name}\" {{\n  input = {{ {input} }}\n  triggers_replace = {{ {trigger} }}\n}}"
+            )
         };
         for cluster in 0..count / 100 {
-            declare(&format!("net{cluster}"), &format!("cidr = \"10.{cluster}.0.0/16\""))?;
+            declare(&format!("net{cluster}"), &format!("cidr = \"10.{cluster}.0.0/16\""), "")?;
             let mut masters = Vec::new();
             for number in 0..MASTERS {
                 let name = format!("m{cluster}_{number}");
-                declare(&name, &format!("name = \"{name}\", net = terraform_data.net{cluster}.output.cidr"))?;
+                declare(
+                    &name,
+                    &format!("name = \"{name}\", net = terraform_data.net{cluster}.output.cidr"),
+                    INSTANCE_TYPE.0,
+                )?;
                 masters.push(format!("terraform_data.{name}.output.name"));
             }
             for number in 0..96 {
@@ -59,6 +70,7 @@ impl Project {
                 declare(
                     &name,
                     &format!("name = \"{name}\", masters = join(\",\", [{}])", masters.join(", ")),
+                    INSTANCE_TYPE.0,
                 )?;
             }
         }
@@ -70,8 +82,15 @@ impl Project {
 
     fn new(program: PathBuf, file: &str, text: &str) -> Outcome<Self> {
         let dir = tempfile::tempdir()?;
-        fs::write(dir.path().join(file), text)?;
-        Ok(Self { program, dir })
+        let file = dir.path().join(file);
+        fs::write(&file, text)?;
+        Ok(Self { program, dir, file })
+    }
+
+    /// Edits the configuration so that every machine must be replaced.
+    pub fn change_instance_type(&self) -> Outcome<()> {
+        let text = fs::read_to_string(&self.file)?;
+        Ok(fs::write(&self.file, text.replace(INSTANCE_TYPE.0, INSTANCE_TYPE.1))?)
     }
 
     /// Runs the program in the project's directory, with a time limit and a memory limit.

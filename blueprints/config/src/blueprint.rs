@@ -394,6 +394,9 @@ pub struct Limits {
     /// `rollout.maxUnavailable`: how many agent nodes may be updated at once. Masters are always updated one
     /// at a time.
     pub max_unavailable: u32,
+    /// `rollout.maxUnavailable`, if it is a percentage. [`Self::for_agents`] turns it into the number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_unavailable_percent: Option<u64>,
     /// `rollout.minReady`: how long a group's first updated agent node must stay healthy before the rest.
     pub min_ready_seconds: u32,
     /// `rollout.minAvailable`: how many public agents must keep serving during a rollout. `None` means all
@@ -410,6 +413,7 @@ impl Default for Limits {
             check_seconds: None,
             drain_seconds: 300,
             max_unavailable: 10,
+            max_unavailable_percent: None,
             min_ready_seconds: 10,
             min_available: None,
         }
@@ -417,6 +421,14 @@ impl Default for Limits {
 }
 
 impl Limits {
+    /// The limits of a cluster that has `agents` nodes besides its masters.
+    #[must_use]
+    pub fn for_agents(self, agents: usize) -> Self {
+        let Some(percent) = self.max_unavailable_percent else { return self };
+        let share = u32::try_from(agents as u64 * percent / 100).unwrap_or(u32::MAX);
+        Self { max_unavailable: share.max(1), ..self }
+    }
+
     /// Returns the longest time that a run waits for a single condition, in seconds.
     pub fn longest_wait_seconds(&self) -> u32 {
         // The last master to upgrade waits for the others for up to this long.

@@ -524,6 +524,7 @@ pub fn resolve(
     let undeclared = pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &pins.sites, site));
     let eventually_consistent = capabilities.iter().filter(|(_, provider)| provider.stale_ms > 0);
     let groups = || blueprint.groups.iter();
+    let limits = blueprint.limits.for_agents(nodes.values().filter(|node| node.role != Role::Master).count());
     Ok(Desired {
         cluster: pins.cluster_id.clone(),
         name: blueprint.name.clone(),
@@ -545,7 +546,7 @@ pub fn resolve(
         architecture,
         agents,
         previous_variants: Arc::new(previous_variants(pins)),
-        limits: blueprint.limits,
+        limits,
         os_update: pins.os_update,
         os_update_seconds: if record.is_updating_os() || !record.state.os_updates().batch().is_empty() {
             OS_UPDATE_SECONDS.saturating_add(blueprint.limits.boot_seconds)

@@ -145,6 +145,9 @@ pub struct PlanApproval {
     /// Approve the loss of the claims and data disks that the plan names; `--yes` does not
     #[arg(long)]
     pub allow_data_loss: bool,
+    /// Approve a plan that is too long to be checked to its end; `--yes` does not
+    #[arg(long)]
+    pub allow_incomplete_plan: bool,
     #[command(flatten)]
     pub skip_backup: SkipBackup,
 }

@@ -38,6 +38,7 @@ pub struct Terminal<'a> {
     pub yes: bool,
     pub dry_run: bool,
     pub allow_data_loss: bool,
+    pub allow_incomplete_plan: bool,
     pub skip_backup: bool,
     /// Trust unknown SSH host keys without prompting.
     pub accept_host_keys: bool,
@@ -53,6 +54,7 @@ impl<'a> Terminal<'a> {
             yes: false,
             dry_run: false,
             allow_data_loss: false,
+            allow_incomplete_plan: false,
             skip_backup: false,
             accept_host_keys: false,
             interrupt_message: STOPPING,
@@ -66,6 +68,7 @@ impl<'a> Terminal<'a> {
     pub fn approving_plan(global: &'a Global, flags: PlanApproval) -> Self {
         Self {
             allow_data_loss: flags.allow_data_loss,
+            allow_incomplete_plan: flags.allow_incomplete_plan,
             skip_backup: flags.skip_backup.is_set,
             ..Self::approving(global, flags.approval)
         }
@@ -96,6 +99,21 @@ impl<'a> Terminal<'a> {
                 .hint("pass `--allow-data-loss` to delete them"));
         }
         self.prompt_for(&format!("{sentence} Type `delete data` to allow that: "), "delete data")
+    }
+
+    fn confirm_incomplete_plan(&self) -> Result<(), Error> {
+        if self.allow_incomplete_plan || self.dry_run {
+            return Ok(());
+        }
+        if self.yes || !std::io::stdin().is_terminal() {
+            return Err(Error::refused("the plan is too long to be checked to its end; nothing was changed")
+                .hint("set `rollout.maxUnavailable` to a percentage such as `10%`, or change fewer groups at once")
+                .hint("or run `castrum apply --allow-incomplete-plan`, which still keeps to the limits of the rollout"));
+        }
+        self.prompt_for(
+            "The later rounds have not been checked. Type `unchecked` to allow that: ",
+            "unchecked",
+        )
     }
 
     fn describe_in_dry_run(&self, sentence: &str) {
@@ -198,6 +216,7 @@ impl Frontend for Terminal<'_> {
                 "This plan deletes the data above. Type `delete data` to allow that: ",
                 "delete data",
             ),
+            Confirmation::IncompletePlan => self.confirm_incomplete_plan(),
             Confirmation::Apply => self.prompt_yes("Apply these changes?"),
             Confirmation::Destroy(name) => self.prompt_for(
                 &format!("This deletes the cluster `{name}` and all its data. Type its name to continue: "),

@@ -80,6 +80,28 @@ fn applied(blueprint: &str) -> TestDir {
 }
 
 #[test]
+fn percentage_of_the_agents_limits_a_batch() {
+    let blueprint = |percent, instance_type| {
+        let groups = SMALL.replace("count: 1", "count: 3").replace("count: 3  #", "count: 12  #");
+        let typed = groups.replace("settings: {", &format!("settings: {{ instanceType: {instance_type},"));
+        format!("{typed}rollout: {{ maxUnavailable: {percent}% }}\n")
+    };
+    let cluster = applied(&blueprint(1, "small"));
+
+    for (percent, expected) in [(1, 1), (30, 3)] {
+        cluster.write_blueprint(&blueprint(percent, "large"));
+        let plan: serde_json::Value =
+            serde_json::from_str(&cluster.run(&["plan", "-o", "json"], 0).0).expect("JSON");
+        let rounds = plan["rounds"].as_array().expect("rounds").iter();
+        let batches = rounds.map(|round| {
+            let steps = round["steps"].as_array().expect("steps").iter();
+            steps.filter(|step| step["area"] == "infrastructure" && step["change"] == "remove").count()
+        });
+        assert_eq!(batches.max(), Some(expected), "{percent}%");
+    }
+}
+
+#[test]
 fn scale_updates_the_blueprint_and_the_cluster() {
     let cluster = small_cluster();
     for (args, expected_code, expected) in [

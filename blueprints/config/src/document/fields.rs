@@ -916,10 +916,10 @@ static ROLLOUT: Record = Record {
     fields: &[
         Field {
             key: "maxUnavailable",
-            shape: Shape::Integer(1, 10_000),
+            shape: Shape::CountOrPercentage(10_000),
             presence: Presence::Default("10"),
-            description: "How many agents may be updated at the same time. Masters are always updated one at a time.",
-            example: "10",
+            description: "How many agents may be updated at the same time. A percentage is of all agents, and is rounded down to at least one. Masters are always updated one at a time.",
+            example: "10%",
         },
         Field {
             key: "minAvailable",

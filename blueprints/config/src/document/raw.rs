@@ -505,6 +505,7 @@ fn read_limits(rollout: View<'_>, timeouts: View<'_>) -> Limits {
         check_seconds: timeouts.read("check", seconds),
         drain_seconds: timeouts.read("drain", seconds).unwrap_or(defaults.drain_seconds),
         max_unavailable: rollout.number("maxUnavailable").unwrap_or(defaults.max_unavailable),
+        max_unavailable_percent: rollout.read("maxUnavailable", percentage),
         min_ready_seconds: rollout.read("minReady", seconds).unwrap_or(defaults.min_ready_seconds),
         min_available: rollout.number("minAvailable"),
     }

@@ -5,6 +5,7 @@
 use serde_json::{Map as Object, Value, json};
 
 use super::fields::BLUEPRINT;
+use super::formats::StringFormat;
 use super::source::Source;
 use super::types::{Field, Presence, Record, Shape};
 use super::{DiagnosticCollector, raw, tree};
@@ -55,7 +56,9 @@ fn shape(value_shape: &Shape) -> Value {
     match value_shape {
         Shape::Free => {}
         Shape::Text(format) => schema["pattern"] = json!(format!("{}|{REFERENCE}", format.spec().pattern)),
-        Shape::Choice(_) => return json!({ "anyOf": [schema, { "type": "string", "pattern": REFERENCE }] }),
+        Shape::Choice(_) | Shape::CountOrPercentage(_) => {
+            return json!({ "anyOf": [schema, { "type": "string", "pattern": REFERENCE }] });
+        }
         _ => {
             schema["type"] = json!([schema["type"], "string"]);
             schema["pattern"] = json!(REFERENCE);
@@ -68,6 +71,9 @@ fn literal(value_shape: &Shape) -> Value {
     match value_shape {
         Shape::Text(format) => json!({ "type": "string", "pattern": format.spec().pattern }),
         Shape::Integer(min, max) => json!({ "type": "integer", "minimum": min, "maximum": max }),
+        Shape::CountOrPercentage(max) => {
+            json!({ "anyOf": [literal(&Shape::Integer(1, *max)), literal(&Shape::Text(StringFormat::Percentage))] })
+        }
         Shape::Boolean => json!({ "type": "boolean" }),
         Shape::Choice(choices) => json!({ "type": "string", "enum": choices }),
         Shape::Record(inner) => record(inner),

@@ -395,7 +395,7 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("checks.NAME.every", "c.sh", "c.sh, every: 7s"),
         ("checks.NAME.timeout", "c.sh", "c.sh, timeout: 7s"),
         ("preflight.ignore", "groups:", "preflight: { ignore: [cpus] }\ngroups:"),
-        ("rollout.maxUnavailable", "groups:", "rollout: { maxUnavailable: 1 }\ngroups:"),
+        ("rollout.maxUnavailable", "groups:", "rollout: { maxUnavailable: 10% }\ngroups:"),
         ("rollout.minAvailable", "groups:", "rollout: { minAvailable: 1 }\ngroups:"),
         ("rollout.minReady", "groups:", "rollout: { minReady: 1m }\ngroups:"),
         ("timeouts.boot", "groups:", "timeouts: { boot: 1s }\ngroups:"),

@@ -8,6 +8,8 @@ pub(crate) enum Shape {
     Text(StringFormat),
     /// A whole number, with its bounds.
     Integer(u32, u32),
+    /// A whole number from 1 to this bound, or a percentage.
+    CountOrPercentage(u32),
     Boolean,
     /// One of a few fixed strings.
     Choice(&'static [&'static str]),
@@ -69,6 +71,7 @@ impl Shape {
         match self {
             Self::Text(format) => format.spec().title.to_owned(),
             Self::Integer(min, max) => format!("a whole number from {min} to {max}"),
+            Self::CountOrPercentage(max) => format!("a whole number from 1 to {max}, or a percentage"),
             Self::Boolean => "`true` or `false`".to_owned(),
             Self::Choice([only]) => format!("`{only}`"),
             Self::Choice(choices) => format!("one of {}", listed(choices)),
@@ -87,6 +90,7 @@ impl Shape {
                 noun.to_owned()
             }
             Self::Integer(..) => "whole number".to_owned(),
+            Self::CountOrPercentage(_) => "whole number or percentage".to_owned(),
             Self::Boolean => "true or false".to_owned(),
             Self::Choice(_) => "word".to_owned(),
             Self::Record(_) => "map".to_owned(),
@@ -101,6 +105,7 @@ impl Shape {
         match self {
             Self::Text(format) => Some(format.spec().rule.to_owned()),
             Self::Integer(min, max) => Some(format!("{min} to {max}")),
+            Self::CountOrPercentage(max) => Some(format!("1 to {max}, or `1%` to `100%`")),
             Self::Choice(choices) => Some(listed(choices)),
             Self::List(item) => item.allowed(),
             Self::Map(map) => Some(format!("{}: {}", map.key, map.key_format.spec().rule)),

@@ -135,6 +135,10 @@ impl<'a> Walker<'a> {
             }),
             (Shape::Text(format), Kind::Scalar(text, _)) => self.text(node, *format, text, at),
             (Shape::Integer(min, max), Kind::Scalar(text, _)) => self.integer(node, *min, *max, text, at),
+            (Shape::CountOrPercentage(_), Kind::Scalar(text, _)) if text.ends_with('%') => {
+                self.text(node, StringFormat::Percentage, text, at);
+            }
+            (Shape::CountOrPercentage(max), Kind::Scalar(text, _)) => self.integer(node, 1, *max, text, at),
             (Shape::Choice(choices), Kind::Scalar(text, _)) => self.choice(node, choices, text, at),
             _ => self.wrong_type(node, shape, at),
         }

@@ -505,7 +505,7 @@ impl Totals {
         if forecast.is_truncated() {
             return format!(
                 "Incomplete plan: {}. These numbers and the disruption warnings cover only the first {}, and `apply` \
-                 continues after them. For a complete plan, change fewer groups at once, or raise `rollout.maxUnavailable`.",
+                 continues after them. For a complete plan, change fewer groups at once, or set `rollout.maxUnavailable` to a percentage.",
                 parts.join("; "),
                 counted(rounds, "round")
             );

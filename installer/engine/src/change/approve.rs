@@ -108,6 +108,9 @@ impl<'a> CheckedPlan<'a> {
             frontend.note(&format!("warning: irreversible change to `{component}`: {description}\n"));
         }
 
+        if report.forecast.is_truncated() {
+            frontend.confirm(Confirmation::IncompletePlan)?;
+        }
         if !report.data_loss.losses.is_empty() {
             frontend.confirm(Confirmation::DataLoss(&report.data_loss.losses))?;
         }

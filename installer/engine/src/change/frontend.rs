@@ -86,6 +86,8 @@ pub enum Confirmation<'a> {
     Apply,
     /// Delete this data. The approval of a plan does not include that.
     DataLoss(&'a [DataLoss]),
+    /// Run a plan whose preview has stopped early, so that its later rounds have had no disruption check.
+    IncompletePlan,
     Destroy(&'a ClusterName),
     /// Delete this many pushes of `NAME:TAG` from the registry.
     DeleteImage {

@@ -138,7 +138,8 @@ impl Autoscaler {
         );
 
         log.observe_unneeded(&if is_intact { decision.unneeded.clone() } else { BTreeSet::new() }, plan.now);
-        let due = if added.is_empty() { due_removals(context, &groups, &log, plan.now) } else { Vec::new() };
+        let due =
+            if added.is_empty() { due_removals(context, observation, &groups, &log) } else { Vec::new() };
         save(context, StateChange::SetScaling(log))?;
 
         let reference = |name: &NodeName| {
@@ -268,7 +269,13 @@ async fn objects(context: &Context) -> Result<Objects, Error> {
 
 /// As many of the nodes whose time has come as may be unavailable at once. A node with volumes leaves alone, because a
 /// volume that cannot move would keep the others too.
-fn due_removals(context: &Context, groups: &[Group], log: &ScalingLog, now: Timestamp) -> Vec<NodeName> {
+fn due_removals(
+    context: &Context,
+    observation: &Observation,
+    groups: &[Group],
+    log: &ScalingLog,
+) -> Vec<NodeName> {
+    let now = observation.plan.now;
     let due = groups.iter().flat_map(|group| {
         let autoscale = context.blueprint.groups[&group.name].autoscale;
         let delay = autoscale.map_or(u32::MAX, |autoscale| autoscale.remove_after_seconds);
@@ -278,7 +285,7 @@ fn due_removals(context: &Context, groups: &[Group], log: &ScalingLog, now: Time
     let (batch, limit) = if others.is_empty() {
         (with_volumes, 1)
     } else {
-        (others, context.blueprint.limits.max_unavailable as usize)
+        (others, observation.preview.desired.limits.max_unavailable as usize)
     };
     batch.into_iter().take(limit).map(|(node, _)| node.clone()).collect()
 }
