@@ -181,6 +181,9 @@ fn report_volumes(table: &mut Table) -> Result<(), Error> {
     let label = format!("move of 2 GiB: {:.1} s / {:.1} s for rsync", cost.command, cost.plain);
     table.print_row(&label, cost.command / cost.plain, "", 1.5);
     table.print_row("  longest downtime of its pod", cost.downtime, "s", 20.0);
+    let [small, large] = cost.cold_downtimes;
+    let label = format!("downtime, 8 GiB uncached: {large:.1} s / {small:.1} s for 1 GiB");
+    table.print_row(&label, large / small, "", 1.5);
     Ok(())
 }
 

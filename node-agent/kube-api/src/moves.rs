@@ -103,13 +103,13 @@ pub enum MoveStage {
     /// No master has accepted the move yet.
     #[default]
     Pending,
-    /// The target copies the files while the pods run.
+    /// The target copies and verifies the files while the pods run.
     Copying,
     /// The move waits until the disruption budgets let the pods stop. While one does not, the source is cordoned.
     Waiting,
     /// The pods are evicted, and the source unmounts the volumes.
     Stopping,
-    /// The target copies the rest, compares checksums, and flushes its disk.
+    /// The target copies the rest, compares the checksums of the changed files, and flushes its disk.
     Verifying,
     /// The target owns the volumes, and the pods start there. From here on, the move never returns to the source.
     Starting,

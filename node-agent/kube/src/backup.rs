@@ -22,7 +22,7 @@ mod stdio;
 mod temporary;
 mod verify;
 mod watchdog;
-mod worker;
+pub(crate) mod worker;
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -4,6 +4,7 @@
 //! ([`node`]). A volume has the same path on every node, and an affinity to a Node label of its own. So its immutable
 //! fields name neither a node nor a disk, and its data can move ([`moves`]).
 
+mod changes;
 pub mod consumers;
 pub mod disks;
 mod growth;

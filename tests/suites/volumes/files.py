@@ -1,10 +1,15 @@
-"""`create DIR` makes files with every attribute that a move must keep. `describe DIR` prints those attributes."""
+"""`create DIR` makes files with every attribute that a move must keep. `describe DIR` prints those attributes.
+
+`map DIR` writes to a file through a memory mapping, and again once the file `resume` exists in the working directory.
+"""
 
 import hashlib
+import mmap
 import os
 import stat
 import struct
 import sys
+import time
 from pathlib import Path
 
 # The kernel's encoding of `u::rw,u:77:r,g::r,m::r,o::-` (posix_acl_xattr.h).
@@ -46,5 +51,15 @@ def describe():
         print(ascii(facts))
 
 
+def write_mapped():
+    Path("#mapped").write_bytes(b"---")
+    with open("#mapped", "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"old"
+        while not RESUME.exists():
+            time.sleep(0.1)
+        memory[:] = b"new"
+
+
+RESUME = Path("resume").absolute()
 os.chdir(sys.argv[2])
-{"create": create, "describe": describe}[sys.argv[1]]()
+{"create": create, "describe": describe, "map": write_mapped}[sys.argv[1]]()

@@ -28,6 +28,7 @@ fn volumes_move_with_their_workloads() {
     const SCENARIOS: &[Scenario] = &[
         setup("install", &install),
         scenario("attributes", &move_keeps_every_attribute),
+        scenario("late changes", &move_keeps_late_changes),
         scenario("refusals", &impossible_moves_are_refused_before_anything_stops),
         scenario("access", &nodes_reach_only_their_own_moves),
         scenario("lookalike mount", &mount_with_the_path_of_a_volume_does_not_block_its_move),
@@ -86,10 +87,14 @@ fn run_files_script(world: &TestCluster, action: &str) -> String {
     run_files_script_in(world, action, &locate(world, FILES).files(world, ""))
 }
 
-pub(crate) fn run_files_script_in(world: &TestCluster, action: &str, directory: &Path) -> String {
+fn start_files_script(world: &TestCluster, action: &str, directory: &Path) -> RunningProcess {
     let mut python = Command::new("python3");
     python.args(["-c", include_str!("files.py"), action]).arg(directory);
-    let ran = RunningProcess::start(python, world.dir()).wait(SETTLE_TIMEOUT);
+    RunningProcess::start(python, world.dir())
+}
+
+pub(crate) fn run_files_script_in(world: &TestCluster, action: &str, directory: &Path) -> String {
+    let ran = start_files_script(world, action, directory).wait(SETTLE_TIMEOUT);
     assert_eq!(ran.code, 0, "{}", ran.tail());
     ran.stdout
 }
@@ -163,21 +168,38 @@ fn move_keeps_every_attribute(world: &TestCluster) {
         &format!("default/{CONTROL}, default/{FILES} (32.0 MiB) from {node} to {other}"),
     );
     assert_settles_on(world, other);
+}
 
-    // Only a checksum shows this late change.
-    let write = |text: &str| {
-        format!(
-            "cd {POOL}/*{}/data && echo {text} >mapped && touch -d @1000 mapped",
-            locate(world, CONTROL).volume
-        )
-    };
-    world.exec(other, &write("old"));
-    let (control, command) = start_held_move(world);
-    world.exec(other, &write("new"));
+/// None of these changes gives a path another size or modification time.
+fn move_keeps_late_changes(world: &TestCluster) {
+    let control = locate(world, CONTROL);
+    let on_source =
+        |script: &str| world.exec(control.node, &format!("cd {POOL}/*{}/data && {script}", control.volume));
+    on_source(
+        "mkdir a b; printf old | tee '#backdated' a/file; printf new >b/file; touch -d @1000 '#backdated' */file",
+    );
+    let mapper = start_files_script(world, "map", &control.files(world, ""));
+    poll_until(SETTLE_TIMEOUT, "the first write", || {
+        ok_if(fs::read(control.files(world, "").join("#mapped")).is_ok_and(|content| content == b"old"))
+    });
+
+    let (_, command) = start_held_move(world);
+    on_source("printf new >'#backdated'; touch -d @1000 '#backdated'; mv a c; mv b a");
+    world.write("resume", "");
+    assert_ends(mapper, 0, "");
     control.release(world);
     assert_ends(command, 0, "moved to");
-    assert_eq!(world.kubectl_line("exec store-0 -- busybox cat /control/mapped"), "new\n");
-    assert_settles_on(world, node);
+
+    for file in ["#backdated", "#mapped", "a/file"] {
+        assert_eq!(
+            world.kubectl_line(&format!("exec store-0 -- busybox cat /control/{file}")),
+            "new",
+            "{file}"
+        );
+    }
+    let log = world.exec(control.other, "journalctl --unit=castrum-local-volumes");
+    assert!(!log.contains("all files of"), "{log}");
+    assert_settles_on(world, control.other);
 }
 
 fn impossible_moves_are_refused_before_anything_stops(world: &TestCluster) {

@@ -4,12 +4,13 @@
 mod actions;
 mod clone;
 mod copy;
+pub(crate) mod flush;
 mod freeze;
 mod pods;
-pub(super) mod protocol;
+pub(crate) mod protocol;
 mod restic;
 mod scratch;
-mod tree;
+pub(crate) mod tree;
 mod wrappers;
 
 use std::fs::{self, File, TryLockError};

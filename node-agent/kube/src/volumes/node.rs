@@ -10,6 +10,7 @@ use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Api;
 
+use super::changes::Baselines;
 use super::disks::{self, CopyState, Inventory, Trash};
 use super::moves;
 use super::moves::participant::Participant;
@@ -97,6 +98,7 @@ pub async fn run(args: Args) -> Result<()> {
     let moves = moves::watch(&controller, &client);
     let mut participant = Participant::new(Arc::clone(&args), client.clone(), &controller);
     let mut trash = Trash::default();
+    let baselines = Arc::new(Baselines::default());
 
     let reconcile = async || {
         // Mounting needs no API. A directory without a PersistentVolume, as after a restore of etcd, is kept.
@@ -107,6 +109,7 @@ pub async fn run(args: Args) -> Result<()> {
         }
 
         let moves = moves.list()?;
+        baselines.retain(|volume| moves.iter().any(|other| other.is_moving(volume)));
         outcome = outcome.and(participant.reconcile(&moves, &mut inventory).await);
 
         for volume in volumes.list()? {
@@ -125,7 +128,7 @@ pub async fn run(args: Args) -> Result<()> {
     };
     tokio::select! {
         result = controller.run(reconcile) => result,
-        result = server::serve(Arc::clone(&args), client) => result,
+        result = server::serve(Arc::clone(&args), client, Arc::clone(&baselines)) => result,
         result = usage::export(&args.disks) => result,
     }
 }

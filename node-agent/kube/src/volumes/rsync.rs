@@ -17,9 +17,10 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
 use super::DATA_DIRECTORY;
+use super::changes::{BaselineId, Changes};
 use super::node::Args;
 use super::server::{self, Request};
-use crate::status::runtime_directory;
+use crate::status::{describe, runtime_directory};
 use crate::tls::TlsFiles;
 
 const BUFFER_BYTES: usize = 256 << 10;
@@ -27,8 +28,9 @@ const BUFFER_BYTES: usize = 256 << 10;
 const FLAGS: [&str; 13] = [
     "--archive",
     "--acls",
-    "--delete",
     "--hard-links",
+    // Updates a large file without a second copy of it.
+    "--inplace",
     "--modify-window=-1",
     "--numeric-ids",
     "--one-file-system",
@@ -41,8 +43,7 @@ const FLAGS: [&str; 13] = [
     "--no-human-readable",
     "--outbuf=L",
 ];
-/// `--inplace` updates a large file without a second copy of it.
-const COPY_FLAGS: [&str; 2] = ["--inplace", "--info=progress2"];
+const COPY_FLAGS: [&str; 2] = ["--delete", "--info=progress2"];
 /// Prints one line for each difference, and repairs it.
 const VERIFY_FLAGS: [&str; 2] = ["--checksum", "--itemize-changes"];
 const MAX_PASSES: usize = 3;
@@ -68,23 +69,57 @@ struct RsyncError {
     message: String,
 }
 
-impl Transfer {
-    /// Copies the files, and flushes them. A final copy expects a frozen source, and is verified.
-    pub async fn run(&self, is_final: bool) -> Result<()> {
-        let copied = if is_final { self.copy_frozen().await } else { self.copy_live().await };
-        copied.with_context(|| format!("failed to copy {}", self.volume))?;
+fn exit_code(error: &anyhow::Error) -> Option<i32> {
+    error.downcast_ref::<RsyncError>()?.code
+}
 
+impl Transfer {
+    /// Copies and verifies the files while their pods run. Returns the baseline up to which they are verified.
+    pub async fn copy_live(&self) -> Result<Option<BaselineId>> {
+        self.catch_up().await.with_context(|| format!("failed to copy {}", self.volume))?;
+        // Otherwise the pods would be down while the disk writes the whole copy.
+        self.flush().await?;
+
+        let mut verified = None;
+        for _ in 0..MAX_PASSES {
+            let started = Instant::now();
+            let changes = self.changes_since(verified).await;
+            if changes.next.is_none() {
+                return Ok(None);
+            }
+
+            // After a failure, the next list has all files. The final copy reports a lasting one.
+            verified = match self.verify(&changes).await.as_ref().map_err(exit_code) {
+                Ok(_) | Err(Some(VANISHED_FILES)) => changes.next,
+                Err(_) => None,
+            };
+            if verified.is_some() && started.elapsed() < SHORT_PASS {
+                break;
+            }
+        }
+        self.flush().await?;
+        Ok(verified)
+    }
+
+    /// Completes the copy of a frozen source. Only the files that may have changed since `verified` are read.
+    pub async fn copy_frozen(&self, verified: Option<BaselineId>) -> Result<()> {
+        let changes = self.changes_since(verified).await;
+        self.converge(&changes).await.with_context(|| format!("failed to copy {}", self.volume))?;
+        self.flush().await
+    }
+
+    async fn flush(&self) -> Result<()> {
         let directory = File::open(&self.directory)?;
         let flushed = tokio::task::spawn_blocking(|| rustix::fs::syncfs(directory)).await?;
         flushed.with_context(|| format!("failed to flush {}", self.directory.display()))
     }
 
-    async fn copy_live(&self) -> Result<()> {
+    async fn catch_up(&self) -> Result<()> {
         let mut outcome = Ok(());
         for _ in 0..MAX_PASSES {
             let started = Instant::now();
             outcome = self.copy().await;
-            match outcome.as_ref().map_err(|error| error.downcast_ref::<RsyncError>()?.code) {
+            match outcome.as_ref().map_err(exit_code) {
                 Ok(()) | Err(Some(VANISHED_FILES)) => outcome = Ok(()),
                 // For example, the pod has truncated a file while rsync read it.
                 Err(Some(PARTIAL_TRANSFER)) => continue,
@@ -97,18 +132,41 @@ impl Transfer {
         outcome
     }
 
-    /// A file can change without a new time or size, for example through a memory mapping. Only checksums find that.
-    async fn copy_frozen(&self) -> Result<()> {
-        self.copy().await?;
+    async fn converge(&self, changes: &Changes) -> Result<()> {
         let mut difference = String::new();
         for _ in 0..MAX_PASSES {
-            difference.clear();
-            self.pass(&VERIFY_FLAGS, b'\n', |line| line.clone_into(&mut difference)).await?;
-            if difference.is_empty() {
-                return Ok(());
-            }
+            self.copy().await?;
+            let Some(found) = self.verify(changes).await? else { return Ok(()) };
+            difference = found;
         }
         bail!("the copy still differs from the source after {MAX_PASSES} passes: {difference}")
+    }
+
+    /// If the source cannot tell, as on tmpfs or with an older Castrum, all files count as changed.
+    async fn changes_since(&self, baseline: Option<BaselineId>) -> Changes {
+        let request = async {
+            server::request_changes(&self.args.tls.connector()?, self.source, self.volume.clone(), baseline)
+                .await
+        };
+        request.await.unwrap_or_else(|error| {
+            tracing::info!("all files of {} are compared: {}", self.volume, describe(&error));
+            Changes::default()
+        })
+    }
+
+    /// Compares the checksums of the changed files, and repairs them. Returns the last difference.
+    async fn verify(&self, changes: &Changes) -> Result<Option<String>> {
+        let mut list = tempfile::NamedTempFile::new_in(runtime_directory()?)?;
+        let list_flag = format!("--files-from={}", list.path().display());
+        let mut flags = VERIFY_FLAGS.to_vec();
+        if let Some(paths) = &changes.paths {
+            list.write_all(paths)?;
+            flags.extend([&list_flag, "--from0", "--ignore-missing-args"]);
+        }
+
+        let mut difference = None;
+        self.pass(&flags, b'\n', |line| difference = Some(line.to_owned())).await?;
+        Ok(difference)
     }
 
     async fn copy(&self) -> Result<()> {

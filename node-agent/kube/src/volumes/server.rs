@@ -12,14 +12,14 @@ use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use kube::Client;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::BufReader;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, server};
 
+use super::changes::{BaselineId, Baselines, Changes, MAX_LIST_BYTES};
 use super::disks::{self, CopyState, Inventory};
-use super::moves;
 use super::node::Args;
-use super::rsync;
+use super::{DATA_DIRECTORY, moves, rsync};
 use crate::server::accept_tls;
 use crate::status::describe;
 use crate::wire::{self, ClientStream, read_line, write_line};
@@ -38,6 +38,17 @@ pub enum Request {
     Read {
         volume: String,
     },
+    /// The response is a [`ChangesHeader`], followed by the list.
+    Changes {
+        volume: String,
+        since: Option<BaselineId>,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct ChangesHeader {
+    list_bytes: Option<usize>,
+    next: Option<BaselineId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -59,12 +70,35 @@ pub async fn call<T: DeserializeOwned>(
     Ok((response.map_err(|refusal| anyhow!(refusal))?, stream))
 }
 
-pub async fn serve(args: Arc<Args>, client: Client) -> Result<()> {
-    let acceptor = args.tls.acceptor()?;
-    accept_tls(&acceptor, PORT, |stream| async move { respond(&args, &client, stream).await }).await
+/// Asks the source of a move which files of `volume` may have changed.
+pub async fn request_changes(
+    connector: &TlsConnector,
+    source: IpAddr,
+    volume: String,
+    since: Option<BaselineId>,
+) -> Result<Changes> {
+    let (ChangesHeader { list_bytes, next }, mut stream) =
+        call(connector, source, &Request::Changes { volume, since }).await?;
+    let Some(length) = list_bytes else { return Ok(Changes { paths: None, next }) };
+
+    ensure!(length <= MAX_LIST_BYTES, "the list of changes is too long");
+    let mut paths = vec![0; length];
+    stream.read_exact(&mut paths).await?;
+    Ok(Changes { paths: Some(paths), next })
 }
 
-async fn respond(args: &Args, client: &Client, stream: server::TlsStream<TcpStream>) -> Result<()> {
+pub async fn serve(args: Arc<Args>, client: Client, baselines: Arc<Baselines>) -> Result<()> {
+    let acceptor = args.tls.acceptor()?;
+    accept_tls(&acceptor, PORT, |stream| async move { respond(&args, &client, &baselines, stream).await })
+        .await
+}
+
+async fn respond(
+    args: &Args,
+    client: &Client,
+    baselines: &Baselines,
+    stream: server::TlsStream<TcpStream>,
+) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let (caller, request) = wire::read_request(&mut stream).await?;
     match request {
@@ -75,12 +109,33 @@ async fn respond(args: &Args, client: &Client, stream: server::TlsStream<TcpStre
         Request::Read { volume } => {
             let directory = readable_directory(args, client, &caller, &volume).await;
             write_line(&mut stream, &directory.as_ref().map(drop).map_err(describe)).await?;
-            rsync::send(&args.rsync, &directory?, stream).await
+            rsync::send(&args.rsync, &directory?.1, stream).await
+        }
+        Request::Changes { volume, since } => {
+            let changes = async {
+                let (state, directory) = readable_directory(args, client, &caller, &volume).await?;
+                baselines
+                    .changes(&volume, &directory.join(DATA_DIRECTORY), since, state == CopyState::Active)
+                    .await
+            };
+            let changes = changes.await;
+            let header = changes.as_ref().map(|changes| ChangesHeader {
+                list_bytes: changes.paths.as_ref().map(Vec::len),
+                next: changes.next,
+            });
+            write_line(&mut stream, &header.map_err(describe)).await?;
+            stream.write_all(&changes?.paths.unwrap_or_default()).await?;
+            Ok(stream.shutdown().await?)
         }
     }
 }
 
-async fn readable_directory(args: &Args, client: &Client, caller: &str, volume: &str) -> Result<PathBuf> {
+async fn readable_directory(
+    args: &Args,
+    client: &Client,
+    caller: &str,
+    volume: &str,
+) -> Result<(CopyState, PathBuf)> {
     let moves = moves::unfinished(client).await?;
     let granted = moves.iter().find(|other| {
         other.is_moving(volume)
@@ -94,10 +149,10 @@ async fn readable_directory(args: &Args, client: &Client, caller: &str, volume: 
         _ => bail!("{volume} is not being moved to {caller}"),
     };
     let inventory = Inventory::read(&args.disks)?;
-    inventory
+    let directory = inventory
         .get(state, volume)
-        .cloned()
-        .with_context(|| format!("{} has no directory for {volume}", args.node))
+        .with_context(|| format!("{} has no directory for {volume}", args.node))?;
+    Ok((state, directory.clone()))
 }
 
 async fn usage(args: &Args, caller: &str, measure: bool) -> Result<Usage> {

@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use castrum_kube_api::backups::{MAX_PAUSE_ANNOTATION, MODE_ANNOTATION};
-use jiff::Timestamp;
 
 use super::copy::TreeCopy;
+use super::flush::{Flush, tracks_changes};
 use super::freeze::{Disturbed, Freeze, TooSlow};
 use super::pods::Pods;
 use super::protocol::{CloneReport, FileLocation, NoRoom, Source};
 use super::scratch::{self, Scratch};
-use super::tree::{self, Cancellation, file_id};
+use super::tree::{self, Cancellation};
 use super::{Args, POLL_INTERVAL};
 use crate::status::describe;
 
@@ -28,13 +28,6 @@ const MAX_PASSES: usize = 5;
 const SHORT_PASS: Duration = Duration::from_millis(200);
 /// The time for pods to finish starting or ending. Between two freezes, it also lets their probes succeed.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// Exceeds a tick of the clock from which the kernel takes the times of files.
-const CLOCK_TICK: Duration = Duration::from_millis(50);
-/// A direct write sets the file's time when it is submitted. It completes or fails within the device's timeout.
-const DIRECT_WRITE_TIME: Duration = Duration::from_mins(1);
-/// The types of ext4, XFS and btrfs (statfs(2)). They write-protect a mapped page when they flush it, and set the file's time at
-/// the next write to it. On others, every file is copied again under the freeze.
-const TRACKING_FILE_SYSTEMS: [i128; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
 /// Returns the report and the directories of the clones. The inner error tells why there are none, with a hint.
 pub(super) async fn capture(
@@ -154,19 +147,11 @@ impl Capture<'_> {
 
     /// Returns the time of the steps that the frozen pass also has.
     fn running_pass(&self, clones: &mut [VolumeClone]) -> Result<Duration> {
-        let flushed_at = Timestamp::now();
-        let direct_files = Pods::mounting(&self.locations)?.direct_files();
-        for clone in &*clones {
-            rustix::fs::syncfs(&clone.source)?;
-        }
+        let flush = Flush::run(&self.locations, clones.iter().map(|clone| &clone.source))?;
 
         let started = Instant::now();
-        let is_settled = |file: &Metadata| {
-            let is_direct = direct_files.contains(&file_id(file));
-            change_time(file).is_some_and(|changed_at| is_settled(changed_at, is_direct, flushed_at))
-        };
         for clone in clones {
-            clone.update(&is_settled, &|| self.cancellation.check())?;
+            clone.update(&|file| flush.has_settled(file), &|| self.cancellation.check())?;
             tree::walk(&clone.source, &mut |_| self.cancellation.check())?;
         }
         Ok(started.elapsed())
@@ -192,21 +177,6 @@ impl Capture<'_> {
     }
 }
 
-fn change_time(file: &Metadata) -> Option<Timestamp> {
-    Timestamp::new(file.ctime(), file.ctime_nsec().try_into().ok()?).ok()
-}
-
-/// Whether every write that a copy made after the flush lacks gives the file another change time.
-fn is_settled(changed_at: Timestamp, is_direct: bool, flushed_at: Timestamp) -> bool {
-    let margin = match (is_direct, changed_at.subsec_nanosecond()) {
-        (true, _) => DIRECT_WRITE_TIME,
-        // With small inodes, ext4 stores whole seconds.
-        (false, 0) => CLOCK_TICK + Duration::from_secs(1),
-        (false, _) => CLOCK_TICK,
-    };
-    changed_at < flushed_at - margin
-}
-
 struct VolumeClone {
     source: File,
     scratch: Scratch,
@@ -221,7 +191,7 @@ impl VolumeClone {
         let probe = || tempfile::tempfile_in(&scratch.path);
         let has_reflinks = source.metadata()?.dev() == pool.metadata()?.dev()
             && rustix::fs::ioctl_ficlone(probe()?, probe()?).is_ok();
-        let tracks_changes = TRACKING_FILE_SYSTEMS.contains(&rustix::fs::fstatfs(&source)?.f_type.into());
+        let tracks_changes = tracks_changes(&source)?;
 
         if !has_reflinks {
             let mut needed = 0;
@@ -246,26 +216,5 @@ impl VolumeClone {
             check()
         };
         self.copy.update(&self.source, &|file| self.tracks_changes && is_settled(file), &permit)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn file_is_settled_only_if_its_last_write_surely_ended_before_the_flush() {
-        let flushed_at = Timestamp::new(1000, 500_000_000).unwrap();
-        for ((seconds, nanoseconds), is_direct, expected) in [
-            ((1000, 100_000_000), false, true),
-            ((1000, 496_000_000), false, false),
-            ((1001, 1), false, false),
-            ((1000, 0), false, false),
-            ((990, 1), true, false),
-            ((900, 1), true, true),
-        ] {
-            let changed_at = Timestamp::new(seconds, nanoseconds).unwrap();
-            assert_eq!(is_settled(changed_at, is_direct, flushed_at), expected, "{changed_at}");
-        }
     }
 }

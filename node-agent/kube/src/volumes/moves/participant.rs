@@ -15,6 +15,7 @@ use super::{unfinished, write_status};
 use crate::controller::{Controller, find, list};
 use crate::status::describe;
 use crate::volumes::Volume;
+use crate::volumes::changes::BaselineId;
 use crate::volumes::disks::{self, CopyState, Inventory};
 use crate::volumes::node::Args;
 use crate::volumes::rsync::Transfer;
@@ -27,7 +28,12 @@ pub struct Participant<'a> {
     client: Client,
     controller: &'a Controller,
     jobs: BTreeMap<JobKey, CopyJob>,
+    /// By the UID of a move whose first copy has finished.
+    verified: BTreeMap<Option<String>, VerifiedVolumes>,
 }
+
+/// The baseline up to which each volume is verified.
+type VerifiedVolumes = BTreeMap<String, BaselineId>;
 
 /// The UID of a move, and its stage.
 type JobKey = (Option<String>, MoveStage);
@@ -38,7 +44,7 @@ fn job_key(volume_move: &VolumeMove) -> JobKey {
 
 /// Dropping the job stops the copy.
 struct CopyJob {
-    task: JoinSet<Result<()>>,
+    task: JoinSet<Result<VerifiedVolumes>>,
     outcome: Option<Result<(), String>>,
     disk: &'static str,
     copied_bytes: Arc<AtomicU64>,
@@ -47,7 +53,7 @@ struct CopyJob {
 
 impl<'a> Participant<'a> {
     pub fn new(args: Arc<Args>, client: Client, controller: &'a Controller) -> Self {
-        Self { args, client, controller, jobs: BTreeMap::new() }
+        Self { args, client, controller, jobs: BTreeMap::new(), verified: BTreeMap::new() }
     }
 
     fn side(&self, volume_move: &VolumeMove) -> Option<Side> {
@@ -70,6 +76,7 @@ impl<'a> Participant<'a> {
         let mut moves = unfinished(&self.client).await?;
         moves.retain(|other| self.side(other).is_some());
         self.jobs.retain(|key, _| moves.iter().any(|other| job_key(other) == *key));
+        self.verified.retain(|uid, _| moves.iter().any(|other| other.uid() == *uid));
         for volume_move in &moves {
             self.work_and_report(volume_move, inventory).await?;
         }
@@ -179,7 +186,8 @@ impl<'a> Participant<'a> {
             report.copied_bytes = Some(job.copied_bytes.load(Ordering::Relaxed));
         }
         if let Some(result) = job.task.try_join_next() {
-            job.outcome = Some(result?.map_err(|error| describe(&error)));
+            let outcome = result?.map(|verified| drop(self.verified.insert(volume_move.uid(), verified)));
+            job.outcome = Some(outcome.map_err(|error| describe(&error)));
         }
         match &job.outcome {
             Some(Err(error)) => bail!("{error}"),
@@ -209,11 +217,17 @@ impl<'a> Participant<'a> {
         let disk = disks::disk_kind(&transfers.first().context("the move has no volumes")?.directory);
 
         let is_final = volume_move.stage() == MoveStage::Verifying;
+        let mut verified = self.verified.get(&volume_move.uid()).cloned().unwrap_or_default();
         let copy_all = async move {
             for transfer in transfers {
-                transfer.run(is_final).await?;
+                let earlier = verified.remove(&transfer.volume);
+                if is_final {
+                    transfer.copy_frozen(earlier).await?;
+                } else if let Some(baseline) = transfer.copy_live().await? {
+                    verified.insert(transfer.volume, baseline);
+                }
             }
-            Ok(())
+            Ok(verified)
         };
         let changed = self.controller.trigger();
         let mut task = JoinSet::new();
