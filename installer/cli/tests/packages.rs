@@ -204,6 +204,40 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
 }
 
 #[test]
+fn hostile_schema_does_not_hang_validate() {
+    let reference = |number: u32| json!({ "$ref": format!("#/$defs/{number}") });
+    let chain = |link: &dyn Fn(Value) -> Value| {
+        let definitions: Value = (0..60)
+            .map(|number| (number.to_string(), link(reference(number + 1))))
+            .chain([("60".to_owned(), json!({ "type": "string" }))])
+            .collect();
+        json!({ "$defs": definitions, "$ref": "#/$defs/0" })
+    };
+    let recursive = json!({ "$ref": "#" });
+    let wide: Value = (0..300).map(|number| (number.to_string(), recursive.clone())).collect();
+
+    let dir = TestDir::new(&format!("{SMALL}software: {{ a: {{ chart: ./a }} }}\n"));
+    dir.write("a/Chart.yaml", "{name: a, version: 1.0.0}");
+    dir.write("a/values.yaml", &(0..40).fold(json!({}), |inner, _| json!({ "a": inner })).to_string());
+    for (schema, code, text) in [
+        (chain(&|next| json!({ "allOf": [next, next] })), 10, "too long to check"),
+        (chain(&|next| json!({ "anyOf": [next], "unevaluatedProperties": false })), 10, "too long to check"),
+        (chain(&|next| json!({ "properties": { "b": next, "c": next } })), 0, ""),
+        (recursive.clone(), 10, "too long to check"),
+        (
+            json!({ "allOf": [{ "additionalProperties": recursive }, { "additionalProperties": recursive }] }),
+            10,
+            "too long to check",
+        ),
+        (json!({ "properties": wide, "additionalProperties": false }), 10, "`a`"),
+    ] {
+        dir.write("a/values.schema.json", &schema.to_string());
+        let (stdout, stderr) = dir.run("validate", code);
+        assert_contains(&(stdout + &stderr), &[text]);
+    }
+}
+
+#[test]
 fn validate_warns_about_plaintext_secrets_without_showing_them() {
     let software = "software:
   db: { chart: castrum/postgresql, values: { password: hunter2 } }

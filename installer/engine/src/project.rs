@@ -10,6 +10,7 @@ pub(crate) mod host_files;
 pub(crate) mod platform;
 pub(crate) mod problems;
 pub(crate) mod providers;
+mod schema_cost;
 pub(crate) mod settings_schema;
 pub(crate) mod site_networks;
 pub(crate) mod software_validation;

@@ -1,5 +1,7 @@
 //! Reads the JSON Schema of a provider's or a component's settings or of a chart's values, and turns violations into messages for the operator.
 
+use std::collections::BTreeSet;
+
 use castrum_config::document::explain::NestedField;
 use castrum_config::document::{Code, Problem};
 use castrum_model::diagnostic::{closest, quote, sanitize_char};
@@ -18,6 +20,9 @@ pub(crate) const ANY_ITEM: &str = "[]";
 pub(crate) const UNKNOWN_STRING: &str = "(known after apply)";
 /// Limits the traversal of a schema that refers to itself.
 const MAX_DEPTH: usize = 6;
+const MAX_DESCENDANTS: usize = 20_000;
+/// Each violation is looked up in the schema, and nobody reads more.
+const MAX_VIOLATIONS: usize = 100;
 
 /// The schema of one value within a schema of settings.
 #[derive(Clone, Copy)]
@@ -73,11 +78,15 @@ impl<'a> Schema<'a> {
             let all = named
                 .chain(any_key.map(|node| (ANY_KEY, node)))
                 .chain(form.get("items").map(|node| (ANY_ITEM, node)));
+            let required: BTreeSet<_> = form.list("required").iter().filter_map(Value::as_str).collect();
             children.extend(all.filter(|(_, node)| **node != false).map(|(key, node)| Child {
                 key: key.to_owned(),
-                required: form.list("required").iter().any(|name| name == key),
+                required: required.contains(key),
                 schema: Self { node, ..self },
             }));
+            if children.len() > MAX_DESCENDANTS {
+                break;
+            }
         }
         children
     }
@@ -100,17 +109,20 @@ impl<'a> Schema<'a> {
     /// All values below this one, depth first.
     pub(crate) fn descendants(self) -> Vec<Child<'a>> {
         let mut found = Vec::new();
-        self.collect_descendants("", MAX_DEPTH, &mut found);
+        let mut budget = MAX_DESCENDANTS;
+        self.collect_descendants("", MAX_DEPTH, &mut budget, &mut found);
         found
     }
 
-    fn collect_descendants(self, prefix: &str, depth: usize, found: &mut Vec<Child<'a>>) {
-        for child in self.children() {
+    fn collect_descendants(self, prefix: &str, depth: usize, budget: &mut usize, found: &mut Vec<Child<'a>>) {
+        let children = self.children();
+        *budget = budget.saturating_sub(children.len());
+        for child in children {
             let key = join(prefix, &child.key);
             let schema = child.schema;
             found.push(Child { key: key.clone(), ..child });
-            if depth > 1 {
-                schema.collect_descendants(&key, depth - 1, found);
+            if depth > 1 && *budget > 0 {
+                schema.collect_descendants(&key, depth - 1, budget, found);
             }
         }
     }
@@ -229,7 +241,8 @@ impl<'a> SchemaChecker<'a> {
     pub(crate) fn check(&self, settings: &impl Serialize) -> Vec<Problem> {
         let settings = serde_json::json!(settings);
         let errors = self.validator.iter_errors(&settings);
-        let mut problems: Vec<Problem> = errors.flat_map(|error| self.describe(&error, &settings)).collect();
+        let problems = errors.take(MAX_VIOLATIONS).flat_map(|error| self.describe(&error, &settings));
+        let mut problems: Vec<Problem> = problems.collect();
         problems.sort_by(|one, other| one.keys.cmp(&other.keys));
         problems.dedup_by(|one, other| one.keys == other.keys);
         problems
@@ -251,7 +264,7 @@ impl<'a> SchemaChecker<'a> {
 
         match error.kind() {
             Kind::AdditionalProperties { unexpected } | Kind::UnevaluatedProperties { unexpected } => {
-                unexpected.iter().map(|key| self.unknown(below(key))).collect()
+                unexpected.iter().take(MAX_VIOLATIONS).map(|key| self.unknown(below(key))).collect()
             }
             // The library reports `additionalProperties: false` like this for a map without `properties`.
             Kind::FalseSchema if error.schema_path().as_str().ends_with("/additionalProperties") => {

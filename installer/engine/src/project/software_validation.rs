@@ -19,6 +19,7 @@ use castrum_state::text::clean;
 use serde_json::{Map, Value};
 
 use super::problems::{below, problem_at};
+use super::schema_cost::{self, Unbounded};
 use super::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
 use crate::error::Error;
 
@@ -302,12 +303,29 @@ fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Prob
     let Some(checker) = SchemaChecker::for_chart(&chart.metadata.name, &schema) else { return Vec::new() };
     let mut problems = Vec::new();
     for (name, release) in releases {
-        match effective_values(name, release, chart) {
-            Ok(values) => problems.extend(schema_problems(name, release, chart, checker.check(&values))),
+        match effective_values(name, release, chart).and_then(|values| violations(&checker, &schema, values))
+        {
+            Ok(found) => problems.extend(schema_problems(name, release, chart, found)),
             Err(error) => problems.push(unusable_source(name, release, &error)),
         }
     }
     problems
+}
+
+fn violations(
+    checker: &SchemaChecker<'_>,
+    schema: &Value,
+    values: Map<String, Value>,
+) -> Result<Vec<Problem>, Error> {
+    let values = Value::Object(values);
+    match schema_cost::check(schema, &values) {
+        Ok(()) => Ok(checker.check(&values)),
+        Err(Unbounded::UnknownReference) => Ok(Vec::new()),
+        Err(Unbounded::TooCostly) => {
+            Err(Error::other("the chart's `values.schema.json` would take too long to check")
+                .hint("remove its circular references, and the definitions that apply each other many times"))
+        }
+    }
 }
 
 fn check_package(chart: &Chart) -> Result<(), Error> {
