@@ -131,6 +131,11 @@ fn lock_file_works_with_an_empty_cache_and_an_empty_mirror() {
 fn sbom_lists_the_sources(world: &TestCluster) {
     assert_has_package(world, "?arch=amd64&distro=debian-13&upstream=postgresql-17");
     assert_has_package(world, "pkg:golang/github.com/opencontainers/runc@v1.4.");
+
+    let sbom: Value = serde_json::from_str(&world.run_ok(&["sbom"]).stdout).expect("JSON");
+    let distribution =
+        json!({ "type": "operating-system", "bom-ref": "os/debian", "name": "debian", "version": "13" });
+    assert!(sbom["components"].as_array().expect("a list").contains(&distribution), "{sbom}");
 }
 
 fn another_machine_finds_no_change(world: &TestCluster) {

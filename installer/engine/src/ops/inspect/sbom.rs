@@ -7,6 +7,7 @@ use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::{BUILDABLE, SUITE};
 use castrum_model::package::LockedPackage;
 use castrum_planner::lock::{LockedComponent, Pins};
+use itertools::Itertools as _;
 use purl::GenericPurlBuilder;
 use serde::Serialize;
 
@@ -140,6 +141,19 @@ fn parts(stack: &Stack, pins: &Pins) -> Vec<(Entry, Vec<Entry>)> {
     parts
 }
 
+/// The Debian release of most components. Scanners need it to match Debian packages with advisories, and accept only one.
+fn distribution(pins: &Pins) -> Option<Entry> {
+    let is_debian =
+        |package: &LockedPackage| package.path.as_ref().is_some_and(|path| path.starts_with("pool/"));
+    let components = pins.components.values().filter(|locked| locked.packages.iter().any(is_debian));
+    let suites = components.map(|locked| locked.release.as_deref().unwrap_or(SUITE)).counts();
+    let (suite, _) = suites.into_iter().max_by_key(|(suite, count)| (*count, *suite))?;
+
+    let release = BUILDABLE.iter().find(|(_, name)| *name == suite);
+    let version = release.map_or(suite, |(release, _)| release.trim_start_matches("debian-"));
+    Some(Entry { version: Some(version.to_owned()), ..Entry::new("operating-system", "os", "debian", None) })
+}
+
 /// Describes what the lock file pins, without contacting the cluster.
 pub fn sbom(stack: &Stack, pins: &Pins) -> Sbom {
     let cluster = Entry::new("platform", "cluster", pins.cluster_name.as_str(), None);
@@ -147,7 +161,7 @@ pub fn sbom(stack: &Stack, pins: &Pins) -> Sbom {
 
     let depends_on = parts.iter().map(|(part, _)| part.id.clone()).collect();
     let mut dependencies = vec![Dependency { r#ref: cluster.id.clone(), depends_on }];
-    let mut entries = BTreeMap::new();
+    let mut entries = BTreeMap::from_iter(distribution(pins).map(|entry| (entry.id.clone(), entry)));
     for (part, packages) in parts {
         let depends_on = packages.iter().map(|package| package.id.clone()).collect();
         dependencies.push(Dependency { r#ref: part.id.clone(), depends_on });
