@@ -92,7 +92,7 @@ upstream:
       goModule: github.com/containerd/containerd
       url: https://github.com/containerd/containerd/releases/download
       checksums: "{path}.sha256sum"
-      version: 2.3.4
+      version: 2.3.5
       # 2.4 is due to remove `registry.configs` and `bin_dir`, which the configuration uses.
       supported: ">=1.7.24, <2.4"
     coredns:

@@ -1,6 +1,6 @@
 //! Reads the version and checksum files that projects publish with their releases.
 
-use castrum_config::stack::UpstreamFile;
+use castrum_config::stack::{UpstreamFile, release_of};
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
@@ -9,6 +9,11 @@ use serde::Serialize;
 use super::download::Downloader;
 use super::fetch::file_name;
 use super::{Archive, ArtifactError, Cache, Result};
+
+/// A project sometimes withdraws a release, or tags one without publishing it.
+const MAX_SKIPPED_PATCHES: u32 = 1;
+/// Ends the search on a server that answers every path.
+const MAX_PATCH_REQUESTS: u32 = 50;
 
 /// A file of an upstream project, whose version and digest come from the lock file.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -71,6 +76,29 @@ impl UpstreamClient {
             size: 0,
             path: Some(path),
         })
+    }
+
+    /// Pins the newest patch release that follows `pinned`, or returns `pinned`.
+    ///
+    /// The projects publish no list that a mirror would have, so this asks for the checksums of the next releases in turn.
+    pub async fn newest_pin(
+        &self,
+        cache: &Cache,
+        source: &UpstreamSource,
+        mut pinned: LockedPackage,
+    ) -> Result<LockedPackage> {
+        let Some(mut release) = release_of(&pinned.version) else { return Ok(pinned) };
+        let mut misses = 0;
+        for _ in 0..MAX_PATCH_REQUESTS {
+            release.patch += 1;
+            match self.pin(cache, source, &release.to_string()).await {
+                Ok(pin) => (pinned, misses) = (pin, 0),
+                Err(ArtifactError::NotOnServer { .. }) if misses < MAX_SKIPPED_PATCHES => misses += 1,
+                Err(ArtifactError::NotOnServer { .. }) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(pinned)
     }
 
     async fn read(&self, cache: &Cache, url: &str) -> Result<String> {

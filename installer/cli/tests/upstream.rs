@@ -5,7 +5,7 @@ mod program;
 use std::fs;
 use std::path::PathBuf;
 
-use castrum_config::stack::Stack;
+use castrum_config::stack::{Stack, release_of};
 use castrum_config::stacks;
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
@@ -98,6 +98,35 @@ fn only_upgrade_follows_new_patch_releases() {
     project.expect("apply --yes", 0, "kubernetes 1.37.2");
     project.expect("rollback --yes", 0, "");
     project.expect("sbom", 0, "kubernetes@v1.37.1");
+}
+
+#[test]
+fn upgrade_finds_patch_releases_of_every_project_that_the_blueprint_does_not_fix() {
+    let project = Project::new();
+    project.publish("traefik", "3.7.1");
+    project.select(json!({ "version": "1.37", "componentVersions": { "traefik": "3.7.1" } }));
+    project.expect("apply --yes", 0, "");
+
+    let mut newest = Vec::new();
+    for (name, upstream) in &project.stack.upstream.projects {
+        let Some(mut release) = upstream.version.as_deref().and_then(release_of) else { continue };
+        // One number is skipped.
+        for step in [1, 2] {
+            release.patch += step;
+            project.publish(name, &release.to_string());
+        }
+        newest.extend((name != "traefik").then(|| release.to_string()));
+    }
+    project.publish("traefik", "3.7.2");
+
+    project.expect("plan --detailed-exitcode", 0, "");
+    for version in &newest {
+        project.expect("upgrade --check --detailed-exitcode", 2, version);
+    }
+    project.expect("upgrade --yes", 0, "");
+    project.expect("upgrade --check --detailed-exitcode", 0, "");
+    project.expect("plan --detailed-exitcode", 0, "");
+    assert!(!fs::read_to_string(project.path("castrum.lock")).unwrap().contains("3.7.2"));
 }
 
 #[test]

@@ -29,8 +29,8 @@ for program in kube-{apiserver,controller-manager,proxy,scheduler} kubectl kubel
     sha256sum "$program" | head -c 64 >"$program.sha256"
 done
 
-enter containerd/v2.3.4
-publish containerd-static-2.3.4-linux-amd64.tar.gz{,.sha256sum} -C "$usr" bin/{containerd,containerd-shim-runc-v2,ctr}
+enter containerd/v2.3.5
+publish containerd-static-2.3.5-linux-amd64.tar.gz{,.sha256sum} -C "$usr" bin/{containerd,containerd-shim-runc-v2,ctr}
 
 enter cni-plugins/v1.9.1
 publish cni-plugins-linux-amd64-v1.9.1.tgz{,.sha256} -C "$usr/lib/cni" .

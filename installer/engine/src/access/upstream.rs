@@ -73,7 +73,8 @@ pub(crate) async fn resolve(
             continue;
         }
         lookups.push(async move {
-            let mut packages = try_join_all(files.iter().map(|file| resolver.pin(&name, file))).await?;
+            let mut packages =
+                try_join_all(files.iter().map(|file| resolver.pin(&name, file, is_upgraded))).await?;
             packages.sort();
             // The same files give the same bundle, so nodes that run it need no change.
             let same = resolver.known_pins(&name).find(|locked| locked.packages == packages).cloned();
@@ -122,7 +123,32 @@ impl Resolver<'_> {
         self.pins.components.get(component).into_iter().chain(self.pins.previous_components.get(component))
     }
 
-    async fn pin(&self, component: &ComponentName, source: &UpstreamSource) -> Result<LockedPackage, Error> {
+    /// A first pin and `castrum upgrade` take the newest patch release, unless the blueprint names a version.
+    async fn pin(
+        &self,
+        component: &ComponentName,
+        source: &UpstreamSource,
+        is_upgraded: bool,
+    ) -> Result<LockedPackage, Error> {
+        let pin = self.pin_chosen_version(component, source).await?;
+        let is_first = !self.pins.components.contains_key(component);
+        if !(is_first || is_upgraded) || source.version.is_some() {
+            return Ok(pin);
+        }
+
+        let version = pin.version.clone();
+        let newest = self.client.newest_pin(&cache()?, source, pin).await;
+        let newest =
+            newest.map_err(|error| lookup_error(self.platform, &source.file.project, &version, error))?;
+        self.refuse_unsupported(&source.file.project, &newest.version)?;
+        Ok(newest)
+    }
+
+    async fn pin_chosen_version(
+        &self,
+        component: &ComponentName,
+        source: &UpstreamSource,
+    ) -> Result<LockedPackage, Error> {
         let project = &source.file.project;
         let version = source.version.clone().or_else(|| self.default_version(component, source));
         let version =
