@@ -1,5 +1,6 @@
 category: add-on
 addOn:
+  kubernetes: ">=1.17"
   repository: https://kubernetes-sigs.github.io/aws-ebs-csi-driver
   provider: aws
   needsIdentity: true

@@ -1,6 +1,7 @@
 category: add-on
 # The upstream chart cannot create the cloud configuration, and lets every node read all Secrets.
 addOn:
+  kubernetes: ">=1.21"
   provider: azure
   needsIdentity: true
   settings:

@@ -1,5 +1,6 @@
 category: add-on
 addOn:
+  kubernetes: ">=1.32, <=1.35"
   repository: https://helm.cilium.io
   namespace: kube-system
   security: {level: privileged, placement: any}

@@ -1,5 +1,6 @@
 category: add-on
 addOn:
+  kubernetes: ">=1.25"
   repository: https://prometheus-community.github.io/helm-charts
   namespace: monitoring
   security: {level: privileged, placement: any}

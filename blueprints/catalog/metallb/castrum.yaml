@@ -1,5 +1,6 @@
 category: add-on
 addOn:
+  kubernetes: ">=1.19"
   repository: https://metallb.github.io/metallb
   namespace: metallb-system
   security: {level: privileged, placement: any}

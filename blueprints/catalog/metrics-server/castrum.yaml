@@ -1,5 +1,6 @@
 category: add-on
 addOn:
+  kubernetes: ">=1.31"
   repository: https://kubernetes-sigs.github.io/metrics-server
   namespace: kube-system
   # For its priority class.

@@ -79,6 +79,8 @@ pub struct Package {
 pub struct AddOn {
     /// The URL of the chart's repository. Without it, the package has its own templates.
     pub repository: Option<String>,
+    /// The versions of Kubernetes that upstream supports with this release of the chart, such as `>=1.32, <=1.35`.
+    pub kubernetes: Option<semver::VersionReq>,
     /// The provider of the site in which all nodes must be. Values may refer to its variables as `${site.NAME}`.
     pub provider: Option<String>,
     /// With `provider`: the value of `${imageTag}`, by the minor version of Kubernetes, such as `1.34`.

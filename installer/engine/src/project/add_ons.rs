@@ -8,28 +8,53 @@ use std::path::Path;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Document, Problem};
 use castrum_config::software::{ChartRef, Release, ReleaseSource};
+use castrum_config::stack::release_of;
 use castrum_config::value_path::merge;
 use castrum_model::names::ReleaseName;
 use castrum_software::chart::{AddOn, Chart, value_at};
 use castrum_software::security;
 use castrum_software::sources::Location;
+use semver::VersionReq;
 use serde_json::{Map, Value};
 
 use super::problems::{problem_at, refuse_problems};
 use crate::error::Error;
 
-/// Returns the add-ons by name. Fails if the blueprint contradicts a setting that one of them needs.
+/// The add-ons of a blueprint.
+#[derive(Default)]
+pub(super) struct AddOns {
+    pub(super) by_name: BTreeMap<String, AddOn>,
+    /// The supported versions of Kubernetes, for each release that has the add-on's own version of the chart.
+    supported: BTreeMap<ReleaseName, VersionReq>,
+}
+
+impl AddOns {
+    /// Warns about each release that does not support Kubernetes `version`. It usually works, and a refusal would block upgrades.
+    pub(super) fn check_kubernetes(&self, version: &str) -> Vec<Problem> {
+        let Some(release) = release_of(version) else { return Vec::new() };
+        let unsupported = self.supported.iter().filter(|(_, range)| !range.matches(&release));
+        let warnings = unsupported.map(|(name, range)| {
+            let message = format!("the add-on `{name}` supports Kubernetes {range}, and not {version}");
+            let hint =
+                "set the release's `version` to one that supports it, or choose another `stack.version`";
+            problem_at(&["software", name.as_str()], Code::Advice, message, hint)
+        });
+        warnings.collect()
+    }
+}
+
+/// Fails if the blueprint contradicts a setting that one of them needs.
 pub(super) fn expand(
     document: &Document,
     blueprint: &mut Blueprint,
     base_dir: &Path,
-) -> Result<BTreeMap<String, AddOn>, Error> {
+) -> Result<AddOns, Error> {
     let mut releases: BTreeMap<Location, Vec<ReleaseName>> = BTreeMap::new();
     for (name, release) in &blueprint.software {
         releases.entry(Location::of(&release.source, blueprint, base_dir)).or_default().push(name.clone());
     }
 
-    let mut add_ons = BTreeMap::new();
+    let mut add_ons = AddOns::default();
     let mut first = BTreeSet::new();
     let mut problems = Vec::new();
     for (location, names) in releases {
@@ -38,6 +63,11 @@ pub(super) fn expand(
         let Some(add_on) = &package.package.add_on else { continue };
         for name in names {
             complete_release(blueprint, &name, &package, add_on)?;
+            let version = blueprint.software[&name].version.as_ref();
+            if version.is_none_or(|version| *version == package.metadata.version) {
+                add_ons.supported.extend(add_on.kubernetes.clone().map(|range| (name.clone(), range)));
+            }
+
             problems.extend(add_settings(blueprint, &name, add_on));
             problems.extend(cloud::bind_to_site(blueprint, &name, add_on));
             problems.extend(missing_values(&name, &blueprint.software[&name], add_on));
@@ -46,7 +76,7 @@ pub(super) fn expand(
                 first.insert(name);
             }
         }
-        add_ons.insert(package.metadata.name.clone(), add_on.clone());
+        add_ons.by_name.insert(package.metadata.name.clone(), add_on.clone());
     }
     for (_, release) in blueprint.software.iter_mut().filter(|(name, _)| !first.contains(*name)) {
         release.needs.extend(first.iter().cloned());
@@ -174,6 +204,26 @@ mod tests {
         assert!(stack.disabled.contains_key("pod-network") && stack.disabled.contains_key("load-balancer"));
         assert!(stack.ports(Role::Agent.into()).any(|port| port.number == 7946));
         assert!(stack.components["add-on-cilium"].kernel_setup().contains("vxlan"));
+    }
+
+    #[test]
+    fn every_add_on_states_its_kubernetes_versions_and_warns_about_others() {
+        for name in Chart::built_in_names() {
+            let add_on = Chart::built_in(name).unwrap().package.add_on;
+            assert!(add_on.is_none_or(|add_on| add_on.kubernetes.is_some()), "{name}");
+        }
+
+        for (kubernetes, own, warns) in
+            [("1.35.9", "", false), ("1.37", "", true), ("1.37", "version: v1.22.0", false)]
+        {
+            let software = format!("software: {{tls: {{chart: castrum/cert-manager, {own}}}}}");
+            let warnings = load(&format!("{software}\nstack: {{version: '{kubernetes}'}}")).unwrap().warnings;
+            assert_eq!(
+                warnings.contains("supports Kubernetes >=1.32, <=1.35, and not 1.37"),
+                warns,
+                "{warnings}"
+            );
+        }
     }
 
     #[test]

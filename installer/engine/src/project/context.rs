@@ -151,11 +151,13 @@ impl Context {
         }
 
         let mut files = stack_files(&document, &blueprint, &project)?;
-        let stack = configured_stack(&files, &blueprint, &add_ons)?;
+        let stack = configured_stack(&files, &blueprint, &add_ons.by_name)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
 
         let (mut problems, answers) = validation::check(&blueprint, &stack);
         let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut problems);
+        let version = stack.current_version(blueprint.stack.version.as_deref(), None);
+        problems.extend(add_ons.check_kubernetes(version.unwrap_or(&stack.version)));
         complete_node_ranges(&mut blueprint, &answers);
         // An invalid setting can be the reason why a site's addresses are unknown.
         if problems.iter().all(|problem| problem.code.is_warning()) && !stack.has_wireguard() {
@@ -181,7 +183,7 @@ impl Context {
             files,
             stack,
             charts,
-            add_ons,
+            add_ons: add_ons.by_name,
             warnings,
             findings,
             document,

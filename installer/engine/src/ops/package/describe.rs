@@ -110,6 +110,7 @@ fn describe_add_on(add_on: &AddOn) -> Vec<String> {
         }
         None => format!("Installs its own chart in the namespace {namespace}."),
     }];
+    sentences.extend(add_on.kubernetes.iter().map(|range| format!("Supports Kubernetes {range}.")));
     sentences.extend(add_on.provider.iter().map(|name| format!("Needs all nodes in one `{name}` site.")));
     sentences.extend(add_on.required_values.iter().map(|path| format!("Needs the value {path}.")));
     for (key, value) in &add_on.security {
