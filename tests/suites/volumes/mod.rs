@@ -89,7 +89,7 @@ fn run_files_script(world: &TestCluster, action: &str) -> String {
 
 fn start_files_script(world: &TestCluster, action: &str, directory: &Path) -> RunningProcess {
     let mut python = Command::new("python3");
-    python.args(["-c", include_str!("files.py"), action]).arg(directory);
+    python.args(["-c", include_str!("files.py"), action]).arg(directory).current_dir(world.dir());
     RunningProcess::start(python, world.dir())
 }
 
