@@ -62,11 +62,11 @@ fn gcp_masters_scale_update_and_repair_the_cluster() {
             scenario("scale up", &|_| load_adds_a_node(&cloud)),
             scenario("unknown constraint", &|_| pod_with_a_device_gets_only_an_event(&cloud)),
             scenario("scale down", &|_| node_leaves_with_its_rows(&cloud)).needs(&["scale up"]),
+            scenario("slow drain", &|_| slow_drain_gets_no_volume_and_yields_to_new_pods(&cloud)),
             scenario("deleted Service", &|_| release_is_repaired(&cloud)),
             scenario("terminated master", &|_| terminated_node_is_replaced(&cloud, "masters-1")),
             scenario("OS update", &|_| masters_reboot_themselves(&cloud)),
             scenario("terminated agent", &|_| terminated_node_is_replaced(&cloud, "agents-1")),
-            scenario("slow drain", &|_| slow_drain_gets_no_volume_and_yields_to_new_pods(&cloud)),
             teardown("destroy", &|world| {
                 world.destroy_ok();
                 cloud.inventory().assert_eq(&before, "after `destroy`");
@@ -223,12 +223,12 @@ fn slow_drain_gets_no_volume_and_yields_to_new_pods(cloud: &BootedCloud) {
     };
     let on_spare = json!({ "castrum.internal/group": "spare" });
 
-    world.kubectl_line("cordon agents-1");
+    world.kubectl_line("cordon --selector=castrum.internal/node=agents-1");
     workload("Deployment", "stubborn", json!({ "terminationGracePeriodSeconds": 3600 }));
     await_watch(cloud, "a pod on a new node", || {
         world.try_kubectl_line("get deployment stubborn").is_ok_and(|table| table.contains("1/1"))
     });
-    world.kubectl_line("uncordon agents-1");
+    world.kubectl_line("uncordon --selector=castrum.internal/node=agents-1");
     await_watch(cloud, "the drain", || {
         world
             .try_kubectl_line("get pods --selector=app=stubborn")
@@ -252,8 +252,18 @@ fn slow_drain_gets_no_volume_and_yields_to_new_pods(cloud: &BootedCloud) {
         "during a drain, the instance was created {:.0?} after the pod",
         pending_since.elapsed()
     ));
-    world.await_field("node/spare-1", "{.spec.unschedulable}", "");
+    let node = world.kubectl_line("get nodes --selector=castrum.internal/node=spare-1 --output=name");
+    world.await_field(node.trim(), "{.spec.unschedulable}", "");
     world.await_field("deployment/urgent", "{.status.readyReplicas}", "1");
+
+    world.kubectl_line("delete deployment stubborn urgent");
+    world.kubectl_line("delete pod --selector=app=stubborn --force --grace-period=0");
+    await_watch(cloud, "the end of the second instance", || instance(cloud, "spare-2").is_none());
+
+    // A node whose drain was given up stays for an hour.
+    world.remove("groups.spare");
+    apply(world);
+    await_ready_nodes(world, 4);
 }
 
 /// The masters download Helm for that, here from a channel on the emulated internet.
