@@ -69,8 +69,13 @@ print-%:
 
 ## Try and build
 
+WITHOUT_PLAN_DETAILS := sed -uE '/^Infrastructure$$/,/^Plan:/{/^([A-Z][a-z]+|Note: .*| .*|)$$/d}'
+# In a terminal, a progress bar replaces the list of crates.
+demo: export CARGO_TERM_QUIET := true
+demo: export CARGO_TERM_PROGRESS_WHEN = $(if $(MAKE_TERMERR),always,never)
+demo: export CARGO_TERM_PROGRESS_WIDTH := 80
 demo: setup build-quick ## Create a cluster with an app on this machine
-	$(AS_ROOT) $(DIST)/castrum apply $(DEMO) --yes
+	@set -o pipefail; $(AS_ROOT) $(DIST)/castrum apply $(DEMO) --yes 2>&1 | $(WITHOUT_PLAN_DETAILS)
 	@$(AS_ROOT) tests/scripts/workload.sh $(DIST)/castrum $(DEMO)
 	@$(AS_ROOT) tests/scripts/dashboard.sh start $(DIST)/castrum $(DEMO)
 
@@ -91,7 +96,7 @@ setup: ## Install the packages for the build and the demo
 # Hardly optimized, and the binaries share their compiled dependencies.
 build-quick: ## Build quickly, into target/dist
 	cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
-	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,$(DEMO_PROGRAMS))
+	@install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,$(DEMO_PROGRAMS))
 
 # With the providers `libvirt` and `metal`. Emulated machines need the optimized agent and imager.
 build-quick-vm: agent kube imager

@@ -28,7 +28,7 @@ echo "installing: ${missing[*]:-package lists only}"
 apt-get update -qq
 # apt may remove one listed package to install another, such as a backported qemu-utils for qemu-system-x86.
 for _ in 1 2; do
-    [[ ${#missing[@]} -eq 0 ]] || DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}"
+    [[ ${#missing[@]} -eq 0 ]] || DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
     find_missing
 done
 [[ ${#missing[@]} -eq 0 ]] || { echo "error: apt removed ${missing[*]} to install other packages" >&2; exit 1; }

@@ -17,5 +17,19 @@ cat <<END
 
 app        $url
 answers    $seen (stored in PostgreSQL)
+END
+
+# Prints the output of a command only if it fails.
+quietly() {
+    local output
+    output=$("$castrum" "$@" -f "$blueprint" </dev/null 2>&1) || fail "\`castrum $*\` failed:"$'\n'"$output"
+}
+quietly backup create --release db
+quietly backup verify
+backups=$("$castrum" backup list -f "$blueprint" </dev/null 2>&1)
+[[ $backups =~ restored\ in\ [^,]+,\ checked ]] || fail "no backup has been restored and checked:"$'\n'"$backups"
+
+cat <<END
+backup     ${BASH_REMATCH[0]} by PostgreSQL's own tools
 try        $castrum kubectl -f $blueprint -- get pods --output wide
 END
