@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-/// The largest public charts need a few thousand.
+/// A step applies one schema to one value, or visits one entry of the values.
 const MAX_STEPS: usize = 200_000;
 const MAX_DEPTH: usize = 200;
 /// Keywords that apply a schema, or a list of schemas, to the same value.

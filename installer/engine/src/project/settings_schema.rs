@@ -21,7 +21,7 @@ pub(crate) const UNKNOWN_STRING: &str = "(known after apply)";
 /// Limits the traversal of a schema that refers to itself.
 const MAX_DEPTH: usize = 6;
 const MAX_DESCENDANTS: usize = 20_000;
-/// Each violation is looked up in the schema, and nobody reads more.
+/// Bounds the work, because each violation is looked up in the schema.
 const MAX_VIOLATIONS: usize = 100;
 
 /// The schema of one value within a schema of settings.

@@ -267,7 +267,8 @@ async fn master_keeps_blobs_that_its_manifests_reference() {
 #[tokio::test]
 async fn every_master_gets_the_bundles_of_the_agents() {
     let world = TestCluster::new(2);
-    let (first, second) = (world.master(1).await, world.master(2).await);
+    let first = world.master(1).await;
+    let second = world.master(2).await;
     let blob = Blob { digest: Digest::of(b"bundle"), size: 6 };
     first.ctx.artifact_store.put(&blob.digest, &mut &b"bundle"[..]).unwrap();
     assert!(world.publish(&second, &[world.manifest("agents-7", 1, Some(blob.clone()))]).await.is_empty());
