@@ -1,6 +1,6 @@
 //! Finds the nodes whose deployed components differ from the desired ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_config::render::{RenderError, Rendered};
@@ -40,13 +40,17 @@ fn compare(
 ) -> DeployedVersions {
     let status_of = |name: &NodeName| Some(&observed.heartbeat(name)?.status);
 
-    let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
-    let mut published: BTreeMap<&NodeName, &Manifest> = steps
-        .filter_map(|step| match &step.action {
-            Action::Publish { manifest, .. } => Some((&manifest.node, manifest.as_ref())),
-            _ => None,
-        })
-        .collect();
+    // The manifests for a node's next machine say nothing about its current one.
+    let mut created = BTreeSet::new();
+    let mut published: BTreeMap<&NodeName, &Manifest> = BTreeMap::new();
+    for step in forecast.steps() {
+        created.extend(step.action.created_node());
+        if let Action::Publish { manifest, .. } = &step.action
+            && !created.contains(&manifest.node)
+        {
+            published.insert(&manifest.node, manifest);
+        }
+    }
     published.retain(|name, manifest| {
         status_of(name).is_some_and(|status| changes_running_component(manifest, status))
     });

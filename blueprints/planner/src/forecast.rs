@@ -2,15 +2,16 @@
 //!
 //! The preview uses the same planner as `apply`, so a run differs only if the cluster behaves differently.
 
+mod batch;
 mod classes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use castrum_config::render::RenderError;
 use castrum_model::availability::{Availability, AvailabilityStatus, DecommissionStep};
-use castrum_model::keys::NodeCertificate;
+use castrum_model::keys::{NodeCertificate, RotationStage};
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, ResourceSpec};
@@ -18,6 +19,7 @@ use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Ver
 use castrum_model::wire::ManifestVersion;
 use castrum_model::wireguard;
 
+use self::batch::Batch;
 use self::classes::NewAgents;
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{DecommissionStage, Observed};
@@ -29,7 +31,7 @@ use crate::rollout::manifests::{RenderCache, Sampling};
 const BASE_ROUNDS: usize = 400;
 /// The further rounds for each node. Replacing a node of the `kubernetes` stack takes ten.
 const ROUNDS_PER_NODE: usize = 30;
-/// Limits the product of rounds and nodes, because each round visits every node. This many cost about a CPU-minute.
+/// Limits the product of the nodes and the rounds that visit all of them. This many cost about a CPU-minute.
 const MAX_NODE_VISITS: usize = 1_500_000;
 /// The incarnation of a machine that a forecast has created.
 const ASSUMED: &str = "assumed";
@@ -85,14 +87,14 @@ pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Resul
     preview(&mut preview_planner(desired, observed), desired, observed, now)
 }
 
-/// Like [`forecast`], but follows every node. The result equals that of [`Forecast::expanded`].
+/// Like [`forecast`], but visits every node in every round. Tests compare the two.
 pub fn forecast_each_node(
     desired: &Desired,
     observed: &Observed,
     now: Timestamp,
 ) -> Result<Forecast, RenderError> {
     let mut planner = preview_planner(desired, observed);
-    Ok(run(&mut planner, NewAgents::default(), desired, observed, now)?.forecast)
+    Ok(run(&mut planner, Shortcuts::default(), desired, observed, now)?.forecast)
 }
 
 /// Forecasts all rounds with each node's own manifest, and also returns the resulting state.
@@ -101,7 +103,7 @@ pub fn forecast_outcome(
     observed: &Observed,
     now: Timestamp,
 ) -> Result<ForecastOutcome, RenderError> {
-    run(&mut Planner::default(), NewAgents::default(), desired, observed, now)
+    run(&mut Planner::default(), Shortcuts::default(), desired, observed, now)
 }
 
 /// Forecasts with one new agent per group if the run only adds to the cluster, and otherwise with all nodes.
@@ -111,14 +113,16 @@ pub(crate) fn preview(
     observed: &Observed,
     now: Timestamp,
 ) -> Result<Forecast, RenderError> {
+    let replaced = Batch::candidates(desired);
     let new_agents = NewAgents::find(desired, observed);
-    if !new_agents.is_empty() {
-        let forecast = run(planner, new_agents, desired, observed, now)?.forecast;
+    if replaced.is_empty() && !new_agents.is_empty() {
+        let shortcuts = Shortcuts { new_agents, ..Shortcuts::default() };
+        let forecast = run(planner, shortcuts, desired, observed, now)?.forecast;
         if forecast.classes.is_empty() || classes::only_adds(&forecast) {
             return Ok(forecast);
         }
     }
-    Ok(run(planner, NewAgents::default(), desired, observed, now)?.forecast)
+    Ok(run(planner, Shortcuts { replaced, ..Shortcuts::default() }, desired, observed, now)?.forecast)
 }
 
 /// A planner for a preview. New agents have only placeholder addresses anyway, so those of one
@@ -131,39 +135,51 @@ pub(crate) fn preview_planner(desired: &Desired, observed: &Observed) -> Planner
         .filter(|(name, _)| observed.heartbeat(name).is_none());
     let sampled = new_agents.map(|(name, _)| name.clone()).collect();
     let unlisted = NewAgents::find(desired, observed).represented();
-    Planner { rendered: RenderCache::sampling(Sampling { sampled, unlisted }) }
+    sampling_planner(desired, sampled, unlisted)
 }
 
-/// Runs the rounds. Each class of `new_agents` is folded into one node once its nodes have joined.
+fn sampling_planner(desired: &Desired, sampled: BTreeSet<NodeName>, unlisted: BTreeSet<NodeName>) -> Planner {
+    let has_rotation = desired.keys.stage != RotationStage::Steady;
+    Planner { rendered: RenderCache::sampling(Sampling { sampled, unlisted, has_rotation }) }
+}
+
+/// The nodes that a forecast does not visit in every round.
+#[derive(Default)]
+struct Shortcuts {
+    /// Each class is folded into one node once its nodes have joined.
+    new_agents: NewAgents,
+    /// These agents are followed [batch by batch](Batch).
+    replaced: BTreeSet<NodeName>,
+}
+
 fn run(
     planner: &mut Planner,
-    mut new_agents: NewAgents,
+    Shortcuts { mut new_agents, replaced }: Shortcuts,
     desired: &Desired,
     observed: &Observed,
     now: Timestamp,
 ) -> Result<ForecastOutcome, RenderError> {
-    let max_rounds = max_rounds(desired.nodes.len().max(observed.nodes.len()));
-    // The machines of an earlier forecast already have placeholder addresses.
-    let machines = observed.resources.values().filter_map(|resource| resource.machine.as_ref());
-    let taken: u32 = machines.map(|machine| u32::from(machine.incarnation == ASSUMED)).sum();
-    let indices = desired.nodes.keys().cloned().zip(taken + 1..).collect();
-    let desired = desired.clone();
-    let observed = observed.clone();
-    let mut cluster = SimulatedCluster { desired, observed, indices, now, before_first_wait: true };
+    let nodes = desired.nodes.len().max(observed.nodes.len());
+    let mut cluster = SimulatedCluster::new(desired, observed, now);
+    // The steps of the masters are discarded during a batch, so their files need not list the agents.
+    let mut batch_planner = sampling_planner(desired, BTreeSet::new(), replaced.clone());
 
     let mut rounds = Vec::new();
     let mut classes = BTreeMap::new();
+    let mut visits = 0;
     let progress = loop {
         let plan = planner.plan(&cluster.desired, &cluster.observed, now)?;
         let progress = plan.progress();
+        visits += nodes;
 
         let outcome = cluster.assume_success(&plan);
-        if outcome == Round::Idle || rounds.len() >= max_rounds {
+        if outcome == Round::Idle || is_too_long(rounds.len(), visits, nodes) {
             record(&mut rounds, plan);
             break progress;
         }
 
         // Only the first and the last round keep their waits.
+        let batch = Batch::of(&plan, &replaced, &cluster.desired);
         if !plan.steps.is_empty() {
             let blocked = if rounds.is_empty() { plan.blocked } else { Vec::new() };
             record(&mut rounds, Plan { blocked, ..plan });
@@ -174,6 +190,10 @@ fn run(
             classes.extend(new_agents.fold(&mut cluster.desired, &mut cluster.observed));
         }
         cluster.let_time_pass();
+
+        if let Some(batch) = batch {
+            rounds.extend(cluster.follow(&batch, &mut batch_planner, planner)?);
+        }
     };
 
     let forecast = Forecast { rounds, classes, progress };
@@ -189,8 +209,8 @@ fn record(rounds: &mut Vec<Plan>, mut plan: Plan) {
     rounds.push(plan);
 }
 
-fn max_rounds(nodes: usize) -> usize {
-    (MAX_NODE_VISITS / nodes.max(1)).clamp(BASE_ROUNDS, BASE_ROUNDS + nodes * ROUNDS_PER_NODE)
+fn is_too_long(rounds: usize, visits: usize, nodes: usize) -> bool {
+    rounds >= BASE_ROUNDS && (visits > MAX_NODE_VISITS || rounds >= BASE_ROUNDS + nodes * ROUNDS_PER_NODE)
 }
 
 /// Drops a master's live config from a step that changes nothing else. Those files list all nodes and change with every batch of
@@ -235,6 +255,47 @@ struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
+    fn new(desired: &Desired, observed: &Observed, now: Timestamp) -> Self {
+        // The machines of an earlier forecast already have placeholder addresses.
+        let machines = observed.resources.values().filter_map(|resource| resource.machine.as_ref());
+        let taken: u32 = machines.map(|machine| u32::from(machine.incarnation == ASSUMED)).sum();
+        let indices = desired.nodes.keys().cloned().zip(taken + 1..).collect();
+
+        Self { desired: desired.clone(), observed: observed.clone(), indices, now, before_first_wait: true }
+    }
+
+    /// Returns the rounds that `batch` can take by itself. Both planners then use samples for its new machines.
+    fn follow(
+        &mut self,
+        batch: &Batch,
+        batch_planner: &mut Planner,
+        cluster_planner: &mut Planner,
+    ) -> Result<Vec<Plan>, RenderError> {
+        let others = batch.isolate(&mut self.desired, &mut self.observed);
+
+        let mut rounds = Vec::new();
+        while rounds.len() < ROUNDS_PER_NODE {
+            let mut steps = batch_planner.plan(&self.desired, &self.observed, self.now)?.steps;
+            steps.retain(|step| batch.includes(step));
+            if steps.is_empty() {
+                break;
+            }
+
+            for step in &steps {
+                self.assume(&step.action);
+                if let Some(node) = step.action.created_node() {
+                    batch_planner.rendered.sample(&node);
+                    cluster_planner.rendered.sample(&node);
+                }
+            }
+            self.let_time_pass();
+            rounds.push(Plan { steps, ..Plan::default() });
+        }
+
+        others.restore(&mut self.desired, &mut self.observed);
+        Ok(rounds)
+    }
+
     /// Pretends that every step of `plan` has succeeded. If it has none, the running machines report instead.
     fn assume_success(&mut self, plan: &Plan) -> Round {
         if !plan.steps.is_empty() {
@@ -257,9 +318,8 @@ impl SimulatedCluster {
     fn let_time_pass(&mut self) {
         self.before_first_wait = false;
         let now = self.now;
-        let nodes = &mut self.observed.nodes;
         let timeout_ms = u64::from(self.desired.limits.heartbeat_seconds) * 1000;
-        for observation in nodes.values_mut() {
+        for (name, observation) in &mut self.observed.nodes {
             if let Some(healthy_period) = &mut observation.healthy_period {
                 healthy_period.since = Timestamp(0);
             }
@@ -267,7 +327,10 @@ impl SimulatedCluster {
             if heartbeat.at.plus(timeout_ms) > now {
                 heartbeat.at = heartbeat.at.max(now);
             }
-            repeat_passing_checks(Arc::make_mut(&mut heartbeat.status));
+            // The planner reads passing checks only on masters.
+            if self.desired.nodes.get(name).is_none_or(|node| node.role == Role::Master) {
+                repeat_passing_checks(Arc::make_mut(&mut heartbeat.status));
+            }
         }
     }
 

@@ -10,11 +10,12 @@ use castrum_model::status::Phase;
 use castrum_planner::deployed;
 use castrum_planner::forecast::{forecast, forecast_each_node};
 use castrum_planner::observed::{FailedAttempt, Observed};
-use castrum_planner::plan::{Action, Plan, Progress, StepId};
+use castrum_planner::plan::{Action, Forecast, Plan, Progress, StepId};
 use castrum_planner::planner::{Planner, plan};
+use castrum_planner::safety::check_disruption;
 use castrum_provider_sim::Settings;
-use castrum_tests::cluster::{Cluster, small};
-use castrum_tests::fixture::{PlanFixture, machine};
+use castrum_tests::cluster::{Cluster, kubernetes, small};
+use castrum_tests::fixture::{PlanFixture, machine, name, rounds};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::stack;
 use castrum_tests::state::StateFixture as _;
@@ -336,6 +337,80 @@ fn is_settled(fixture: &PlanFixture, node: &NodeName) -> bool {
         heartbeat.status.components.values().all(|c| c.phase == Phase::Healthy)
             && published.is_none_or(|content| heartbeat.status.content.as_ref() == Some(content))
     })
+}
+
+/// What a reader of the plan approves: the steps other than manifests and lists of peers, whether they are safe, and the outcome.
+fn essentials(fixture: &PlanFixture, preview: &Forecast) -> (BTreeSet<StepId>, bool, Progress) {
+    let steps = preview.steps().map(|step| step.id.clone());
+    let steps = steps.filter(|id| !matches!(id, StepId::Publish { .. } | StepId::SetPeers { .. }));
+    let report = check_disruption(&fixture.desired, &fixture.observed, preview, &[], fixture.now);
+    (steps.collect(), report.is_safe(), preview.progress)
+}
+
+fn with_replaced_agents(mut fixture: PlanFixture) -> PlanFixture {
+    let agents = fixture.desired.nodes.iter().filter(|(_, node)| node.role != Role::Master);
+    let agents: Vec<_> = agents.map(|(name, _)| name.clone()).collect();
+    fixture.desired.state.mark_for_replacement(agents);
+    fixture
+}
+
+fn both_previews(PlanFixture { desired, observed, now }: &PlanFixture) -> [Forecast; 2] {
+    [forecast, forecast_each_node].map(|preview| preview(desired, observed, *now).expect("manifests render"))
+}
+
+#[test]
+fn following_each_batch_alone_keeps_the_batches_of_a_replacement() {
+    let deletions = |preview: &Forecast| {
+        let mut rounds = rounds(preview);
+        for round in &mut rounds {
+            round.retain(|step| step.starts_with("remove "));
+        }
+        rounds.retain(|round| !round.is_empty());
+        rounds
+    };
+
+    for backend in ["vxlan", "wireguard"] {
+        let cluster = kubernetes(backend).limits(|limits| limits.max_unavailable = 6);
+        let cluster = cluster.group("masters", Role::Master, 1).group("edges", Role::PublicAgent, 3);
+        let cluster = cluster.group("large", Role::Agent, 22).group("small", Role::Agent, 4);
+        let fixture = with_replaced_agents(PlanFixture::converged(&cluster));
+
+        let [preview, exact] = both_previews(&fixture);
+
+        assert_ne!(preview, exact, "{backend}: no batch was followed alone");
+        assert_eq!(preview.progress, Progress::Converged, "{backend}");
+        assert_eq!(deletions(&preview), deletions(&exact), "{backend}");
+        assert_eq!(essentials(&fixture, &preview), essentials(&fixture, &exact), "{backend}");
+    }
+}
+
+#[test]
+fn replaced_agent_is_not_reported_as_restarting() {
+    let mut fixture = PlanFixture::converged(&kubernetes("vxlan").group("masters", Role::Master, 1).group(
+        "agents",
+        Role::Agent,
+        2,
+    ));
+    fixture.desired.state.mark_for_replacement([name("agents-1")]);
+
+    let (_, versions) = deployed::forecast_and_compare(&fixture.desired, &fixture.observed, fixture.now)
+        .expect("manifests render");
+
+    assert_eq!(versions.differing_on(&name("agents-1")).count(), 0);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn following_each_batch_alone_never_changes_what_is_approved(deviations in proptest::collection::vec(any_deviation(), 0..5)) {
+        thread_local! {
+            static CONVERGED: PlanFixture = PlanFixture::converged(&without_node_list(32));
+        }
+        let fixture = with_replaced_agents(with_deviations(CONVERGED.with(Clone::clone), deviations));
+        let [preview, exact] = both_previews(&fixture);
+        prop_assert_eq!(essentials(&fixture, &preview), essentials(&fixture, &exact));
+    }
 }
 
 proptest! {

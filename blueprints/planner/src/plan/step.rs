@@ -111,6 +111,14 @@ impl Action {
         self.id().node()
     }
 
+    /// The node whose machine the step creates.
+    pub(crate) fn created_node(&self) -> Option<NodeName> {
+        match self {
+            Self::Ensure(EnsureStep { path, create: true, .. }) => path.node(),
+            _ => None,
+        }
+    }
+
     /// The phase of the work that the step belongs to.
     pub fn area(&self) -> FailureArea {
         match self {

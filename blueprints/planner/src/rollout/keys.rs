@@ -4,6 +4,7 @@
 //! which follows the rollout schedule.
 
 use castrum_model::keys::RotationStage;
+use castrum_model::manifest::Manifest;
 use castrum_model::names::NodeName;
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::Expiry;
@@ -82,10 +83,10 @@ pub(super) fn advance_rotation(
 }
 
 /// Records a wait if the node has applied its manifest but still uses the old keys. Fails after a timeout.
-pub(super) fn await_new_keys(draft: &mut Draft<'_>, live: &ReachableNode<'_>) {
-    if live.node_state.pending_manifest().is_some()
-        || has_desired_credentials(draft.desired, live.name, &live.heartbeat.status)
-    {
+pub(super) fn await_new_keys(draft: &mut Draft<'_>, live: &ReachableNode<'_>, manifest: &Manifest) {
+    let wanted = manifest.credentials.as_ref().map(|credentials| &credentials.digest);
+    let has_keys = wanted.is_none() || wanted == live.heartbeat.status.credentials.as_ref();
+    if has_keys || live.node_state.pending_manifest().is_some() {
         return;
     }
     let since = live.published_at().unwrap_or(draft.now);

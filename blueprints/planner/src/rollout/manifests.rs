@@ -10,7 +10,7 @@ use castrum_config::render::{
     ClusterContext, ComponentVersion, NodeContext, RenderError, Rendered, Renderer, Session,
 };
 use castrum_model::availability::Availability;
-use castrum_model::keys::Credentials;
+use castrum_model::keys::{Credentials, PublicKeys};
 use castrum_model::manifest::{BakePolicy, MANIFEST_FORMAT, Manifest, MemberOperation, Peer};
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
@@ -27,9 +27,6 @@ use crate::infra::enrollment;
 use crate::lock::PendingRestore;
 use crate::observed::Observed;
 
-/// The inputs that all cached manifests depend on. The cache is cleared when either changes.
-type CacheKey = (Arc<Renderer>, Arc<BTreeMap<NodeName, DesiredNode>>);
-
 /// The node-specific fields of a manifest, apart from its components.
 #[derive(Debug, Default)]
 pub(crate) struct NodeFields {
@@ -45,8 +42,9 @@ pub(crate) struct NodeFields {
 #[derive(Debug, Default)]
 pub(crate) struct RenderCache {
     is_disabled: bool,
-    sampling: Arc<Sampling>,
-    cache_key: Option<CacheKey>,
+    sampling: Sampling,
+    renderer: Option<Arc<Renderer>>,
+    declared: Arc<BTreeMap<NodeName, DesiredNode>>,
     masters: Vec<Master>,
     machines: Vec<MachineFacts>,
     peers: Peers,
@@ -87,6 +85,8 @@ pub(crate) struct Sampling {
     pub(crate) sampled: BTreeSet<NodeName>,
     /// The nodes that are left out of the template variable `nodes`.
     pub(crate) unlisted: BTreeSet<NodeName>,
+    /// Whether the previewed run continues a key rotation.
+    pub(crate) has_rotation: bool,
 }
 
 /// The observed inputs of a node, on which any of its components may depend.
@@ -105,9 +105,28 @@ impl MachineFacts {
 #[derive(Debug, Default)]
 struct CachedNode {
     machine: Option<MachineFacts>,
+    /// The keys from which `credentials` were taken.
+    keys: Option<Arc<PublicKeys>>,
+    credentials: Option<Arc<Credentials>>,
     content: Option<Arc<RenderedNode>>,
     /// The components that are still valid after `content` was invalidated.
     reusable: Vec<Rendered>,
+}
+
+impl CachedNode {
+    /// Drops the node's components if its machine or its credentials have changed.
+    fn update_inputs(&mut self, node: &NodeContext<'_>, keys: &Arc<PublicKeys>) {
+        let machine = Some(MachineFacts::of(node));
+        if self.machine == machine && self.keys.as_ref().is_some_and(|known| Arc::ptr_eq(known, keys)) {
+            return;
+        }
+
+        let credentials = keys.credentials(node.name);
+        if self.machine != machine || self.credentials != credentials {
+            *self = Self { machine, credentials, ..Self::default() };
+        }
+        self.keys = Some(Arc::clone(keys));
+    }
 }
 
 /// The rendered desired state of one node.
@@ -126,7 +145,13 @@ impl RenderCache {
 
     /// A cache for a preview.
     pub(crate) fn sampling(sampling: Sampling) -> Self {
-        Self { sampling: Arc::new(sampling), ..Self::default() }
+        Self { sampling, ..Self::default() }
+    }
+
+    /// Gives `node` its group's sample components from now on.
+    pub(crate) fn sample(&mut self, node: &NodeName) {
+        self.sampling.sampled.insert(node.clone());
+        self.nodes.remove(node);
     }
 
     /// The template contexts of the nodes that appear in the configuration of other nodes.
@@ -151,19 +176,24 @@ impl RenderCache {
     ) {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
         let masters: Vec<_> = masters.map(|node| Master::of(node, peers)).collect();
-        let same = |(renderer, known): &CacheKey| {
-            Arc::ptr_eq(renderer, &desired.renderer)
-                && (Arc::ptr_eq(known, &desired.nodes) || *known == desired.nodes)
-        };
-        if !self.cache_key.as_ref().is_some_and(same) || self.masters != masters {
-            let cache_key = Some((Arc::clone(&desired.renderer), Arc::clone(&desired.nodes)));
-            let sampling = Arc::clone(&self.sampling);
-            *self = Self { is_disabled: self.is_disabled, sampling, cache_key, masters, ..Self::default() };
+        let has_same_renderer =
+            self.renderer.as_ref().is_some_and(|known| Arc::ptr_eq(known, &desired.renderer));
+        let has_same_nodes = Arc::ptr_eq(&self.declared, &desired.nodes) || self.declared == desired.nodes;
+        let declared_masters = self.declared.iter().filter(|(_, node)| node.role == Role::Master);
+        let has_same_masters =
+            self.masters == masters && (has_same_nodes || declared_masters.eq(desired.masters()));
+        if !has_same_renderer || !has_same_masters {
+            let renderer = Some(Arc::clone(&desired.renderer));
+            let sampling = std::mem::take(&mut self.sampling);
+            *self = Self { is_disabled: self.is_disabled, sampling, renderer, masters, ..Self::default() };
+        } else if !has_same_nodes {
+            self.nodes.retain(|name, _| self.declared.get(name) == desired.nodes.get(name));
         }
+        self.declared = Arc::clone(&desired.nodes);
 
         let mut stale = BTreeSet::new();
         let machines: Vec<_> = nodes.iter().map(MachineFacts::of).collect();
-        if self.machines != machines {
+        if self.machines != machines || !has_same_nodes {
             self.machines = machines;
             stale.extend(desired.renderer.names().filter(|name| desired.renderer.needs_nodes(name)).cloned());
         }
@@ -212,18 +242,13 @@ impl RenderCache {
         enabled: &[&ComponentName],
         node_fields: NodeFields,
     ) -> Result<Arc<RenderedNode>, RenderError> {
-        let credentials = desired.keys.credentials(node.name);
         let masters = &self.masters;
         let restores = &self.restores;
         let mut uncached = CachedNode::default();
         let cached =
             if self.is_disabled { &mut uncached } else { self.nodes.entry(node.name.clone()).or_default() };
 
-        let has_other_keys = |content: &Arc<RenderedNode>| content.outline.credentials != credentials;
-        let machine = Some(MachineFacts::of(node));
-        if cached.machine != machine || cached.content.as_ref().is_some_and(has_other_keys) {
-            *cached = CachedNode { machine, ..CachedNode::default() };
-        }
+        cached.update_inputs(node, &desired.keys);
 
         if let Some(content) = &cached.content
             && content.outline.availability == desired_availability(desired, node.name)
@@ -260,7 +285,15 @@ impl RenderCache {
                 None => rendered,
             })
         };
-        let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
+        let mut rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
+
+        // The nodes of a group share their samples, unless a rotation must restart those.
+        let credentials = cached.credentials.clone();
+        if let Some(credentials) = &credentials
+            && (!is_sampled || self.sampling.has_rotation)
+        {
+            rendered = with_credentials(&desired.renderer, rendered, credentials);
+        }
 
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
         cached.content = Some(Arc::clone(&content));
@@ -273,18 +306,10 @@ impl RenderedNode {
         desired: &Desired,
         masters: &[Master],
         node: &NodeContext<'_>,
-        mut components: Vec<Rendered>,
+        components: Vec<Rendered>,
         node_fields: NodeFields,
         credentials: Option<Arc<Credentials>>,
     ) -> Self {
-        if let Some(digest) = credentials.as_ref().map(|credentials| credentials.component_digest()) {
-            let add_credentials = |rendered: Rendered| {
-                let reads_them = desired.renderer.depends_on_certificates(&rendered.outline().name);
-                if reads_them { rendered.with_credentials(&digest) } else { rendered }
-            };
-            components = components.into_iter().map(add_credentials).collect();
-        }
-
         let agent = &desired.agents[&node.architecture];
         let other_agents = match node.role {
             Role::Master => desired.agents.values().filter(|other| *other != agent).cloned().collect(),
@@ -326,6 +351,20 @@ impl RenderedNode {
         let components = self.components.iter().map(|rendered| Arc::clone(rendered.manifest())).collect();
         Manifest { components, ..self.outline.clone() }
     }
+}
+
+/// Makes the components that read the node's credentials restart when those change.
+fn with_credentials(
+    renderer: &Renderer,
+    components: Vec<Rendered>,
+    credentials: &Credentials,
+) -> Vec<Rendered> {
+    let digest = credentials.component_digest();
+    let add_credentials = |rendered: Rendered| {
+        let reads_them = renderer.depends_on_certificates(&rendered.outline().name);
+        if reads_them { rendered.with_credentials(&digest) } else { rendered }
+    };
+    components.into_iter().map(add_credentials).collect()
 }
 
 /// Renders a component for a node, including its pending restore.

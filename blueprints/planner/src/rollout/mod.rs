@@ -111,7 +111,7 @@ pub(crate) fn plan<'a>(
         await_health(draft, live, enabled, update.failed.is_some());
         availability::await_availability(draft, live);
         if update.published {
-            keys::await_new_keys(draft, live);
+            keys::await_new_keys(draft, live, &content.outline);
         }
     }
 

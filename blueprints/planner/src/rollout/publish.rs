@@ -127,7 +127,8 @@ fn reason(
 ) -> StepReason {
     let status = &live.heartbeat.status;
     let availability = availability::availability_change(status, manifest);
-    let keys_change = !nodes::has_desired_credentials(draft.desired, live.name, status);
+    let is_new = status.content.is_none();
+    let keys_change = !is_new && !nodes::has_desired_credentials(draft.desired, live.name, status);
     let starts_components =
         || manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
 
