@@ -34,10 +34,10 @@ pub fn inventory_text(inventory: &Observed, record: &ClusterRecord) -> String {
 
 /// Notes each deletion that the plan does not list because it has to wait, but that the run may still do.
 pub fn blocked_removals_text(removals: &BTreeSet<ResourcePath>) -> String {
-    let line = |path: &ResourcePath| {
-        format!("note: `{path}` will also be deleted if its removal is unblocked during the run\n")
-    };
-    removals.iter().map(line).collect()
+    if removals.is_empty() {
+        return String::new();
+    }
+    format!("note: the run also deletes these, if their removal is unblocked: {}\n", comma_list(removals))
 }
 
 /// Explains a key rotation on `nodes` nodes, of which the `unreachable` ones will delay it.
