@@ -1,4 +1,4 @@
-"""Three booted `local` hosts without Castrum, and the installation of Castrum on them. Needs root."""
+"""Booted `local` hosts without Castrum, and the installation of Castrum on them. Needs root."""
 
 import contextlib
 import hashlib
@@ -108,7 +108,7 @@ class Provider:
 
 
 @contextlib.contextmanager
-def booted_hosts(castrum):
+def booted_hosts(castrum, count=3):
     """Yields a temporary directory and the hosts, of which the first is for the master."""
     program = castrum.with_name("castrum-provider-local")
     with tempfile.TemporaryDirectory() as directory, contextlib.closing(Provider(program)) as provider:
@@ -119,9 +119,9 @@ def booted_hosts(castrum):
         user_data = "#cloud-config\n" + json.dumps({"locale": "false", "ssh_genkeytypes": ["ed25519"], "users": [user]})
 
         provider.ensure("base", {"kind": "image", "release": "debian-13"})
-        provider.ensure("main", {"kind": "network", "nodes": len(NAMES), "cidr": None})
+        provider.ensure("main", {"kind": "network", "nodes": count, "cidr": None})
         hosts = []
-        for name in NAMES:
+        for name in NAMES[:count]:
             spec = {"kind": "machine", "node": name, "role": "agent", "size": {"cpus": 2, "memory_mib": 4096, "disk_gib": 16}}
             spec |= {"disks": [], "zone": None, "image": "base", "open_ports": [], "existing": None}
             address = provider.ensure(name, spec, user_data=user_data)["machine"]["address"]
@@ -133,7 +133,10 @@ def booted_hosts(castrum):
 
 
 def apply(castrum, directory, hosts, settings):
-    """Installs Kubernetes with these stack settings through the `ssh` provider. Returns when the cluster is healthy."""
+    """Installs Kubernetes with these stack settings through the `ssh` provider. Returns when the cluster is healthy.
+
+    A single host becomes the server of docs/first-server.md, without its app and with backups on its own disk.
+    """
     machines = [{"address": host.address, "user": USER, "key": str(host.key), "hostKey": host.public_key} for host in hosts]
     blueprint = {
         "apiVersion": "castrum/v1",
@@ -142,5 +145,8 @@ def apply(castrum, directory, hosts, settings):
         "groups": {"masters": {"role": "master", "machines": machines[:1]}, "agents": {"role": "agent", "machines": machines[1:]}},
         "stack": {"name": os.environ.get("CASTRUM_TEST_STACK", "kubernetes"), "settings": settings},
     }
+    if len(hosts) == 1:
+        blueprint["groups"] = {"servers": {"role": "master", "schedulable": True, "ingress": True, "machines": machines}}
+        blueprint["https"] = {"email": "ops@example.org"}
     (directory / "cluster.yaml").write_text(json.dumps(blueprint))
     run(castrum, "apply", "--yes", cwd=directory, env=os.environ | {"XDG_CONFIG_HOME": str(directory / "config")})

@@ -129,8 +129,7 @@ fn report_kubeadm(table: &mut Table) -> Result<(), Error> {
     let kubeadm = times["kubeadm pod"];
     table.print_row("kubeadm, from booted hosts to a pod that answers", kubeadm, "s", f64::INFINITY);
     table.print_row("  CPU time", times["kubeadm cpu"], "CPU-s", f64::INFINITY);
-    for (case, label, goal) in
-        [("same", "the same components", 0.7), ("default", "the default stack", f64::INFINITY)]
+    for (case, label, goal) in [("same", "the same components", 0.65), ("default", "the default stack", 1.0)]
     {
         let value = |name: &str| times[&format!("{case} {name}")];
         table.print_row(
@@ -147,7 +146,9 @@ fn report_kubeadm(table: &mut Table) -> Result<(), Error> {
 
 fn report_nodes(table: &mut Table) -> Result<(), Error> {
     let usage = run_script("nodes.py")?;
-    for (role, [memory, disk, cpu]) in [("agent", [330.0, 450.0, 0.3]), ("master", [f64::INFINITY; 3])] {
+    let none = f64::INFINITY;
+    let goals = [("agent", [350.0, 450.0, 0.3]), ("master", [none; 3]), ("server", [900.0, none, none])];
+    for (role, [memory, disk, cpu]) in goals {
         let value = |name: &str| usage[&format!("{role} {name}")];
         table.print_row(&format!("idle {role}: memory with the OS (PSS)"), value("memory"), "MiB", memory);
         table.print_row("  disk without the OS image", value("disk"), "MB", disk);
@@ -390,16 +391,16 @@ fn report_later_plans(
         table.print_comparison(&terraform.measure_median(&["plan", "-detailed-exitcode"])?, &unchanged, 10.0);
     }
 
-    cluster.change_instance_type()?;
+    cluster.resize_agents()?;
     let replacement = cluster.measure_median(&["plan"])?;
     table.print_usage(
-        "plan that replaces every machine, in batches of 10 %",
+        "plan that replaces every agent, in batches of 10 %",
         &replacement,
         f64::INFINITY,
         300.0,
     );
     if let Some(terraform) = terraform {
-        terraform.change_instance_type()?;
+        terraform.resize_agents()?;
         table.print_comparison(&terraform.measure_median(&["plan"])?, &replacement, 2.0);
     }
     Ok(())

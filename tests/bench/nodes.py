@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""nodes.py CASTRUM: prints, as JSON, what an idle master and an idle agent of the default stack use. Needs root.
+"""nodes.py CASTRUM: prints, as JSON, what a master, an agent and a single server use when idle, with the default stack. Needs root.
 
 The figures of each systemd unit go to standard error.
 """
@@ -59,8 +59,7 @@ def report(host, before, after):
     }
 
 
-def measure(hosts):
-    roles = {"master": hosts[0], "agent": hosts[1]}
+def measure(roles):
     before = {role: cpu_times(host) for role, host in roles.items()}
     time.sleep(SAMPLE_SECONDS)
     after = {role: cpu_times(host) for role, host in roles.items()}
@@ -69,10 +68,13 @@ def measure(hosts):
 
 
 def main(castrum):
-    with booted_hosts(castrum) as (directory, hosts):
-        apply(castrum, directory, hosts, {})
-        time.sleep(SETTLE_SECONDS)
-        print(json.dumps(measure(hosts)))
+    figures = {}
+    for count, roles in [(1, ["server"]), (3, ["master", "agent"])]:
+        with booted_hosts(castrum, count) as (directory, hosts):
+            apply(castrum, directory, hosts, {})
+            time.sleep(SETTLE_SECONDS)
+            figures |= measure(dict(zip(roles, hosts, strict=False)))
+    print(json.dumps(figures))
 
 
 if __name__ == "__main__":

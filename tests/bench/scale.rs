@@ -16,8 +16,8 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 const MASTERS: u32 = 3;
 const GROUP_SIZE: u32 = 200;
-/// The type of a machine before and after [`Project::change_instance_type`]. Both YAML and HCL accept this syntax.
-const INSTANCE_TYPE: (&str, &str) = ("instanceType: \"small\"", "instanceType: \"large\"");
+/// The memory of an agent before and after [`Project::resize_agents`]. Both YAML and HCL accept this syntax.
+const AGENT_MEMORY: (&str, &str) = ("memory: \"4GiB\"", "memory: \"8GiB\"");
 const LIMITS: Limits = Limits { seconds: 600, megabytes: 4_000.0 };
 
 /// A temporary directory with a configuration, and the program that reads the configuration.
@@ -31,14 +31,17 @@ impl Project {
     /// A blueprint of `nodes` simulated nodes with the `kubernetes` stack.
     pub fn castrum(nodes: u32) -> Outcome<Self> {
         let mut blueprint = format!(
-            "apiVersion: castrum/v1\nname: scale\nsites: {{ here: {{ provider: sim, settings: {{ {} }} }} }}\n\
+            "apiVersion: castrum/v1\nname: scale\nsites: {{ here: {{ provider: sim, settings: {{ fixed: [memory] }} }} }}\n\
              stack: {{ name: kubernetes }}\nrollout: {{ maxUnavailable: 10% }}\ngroups:\n  masters: {{ role: master, count: {MASTERS} }}\n",
-            INSTANCE_TYPE.0
         );
         let agents = nodes.saturating_sub(MASTERS);
         for group in 0..agents.div_ceil(GROUP_SIZE) {
             let count = GROUP_SIZE.min(agents - group * GROUP_SIZE);
-            writeln!(blueprint, "  g{group}: {{ role: agent, count: {count} }}")?;
+            writeln!(
+                blueprint,
+                "  g{group}: {{ role: agent, count: {count}, size: {{ {} }} }}",
+                AGENT_MEMORY.0
+            )?;
         }
         Self::new(std::path::absolute(binary_path("castrum"))?, "cluster.yaml", &blueprint)
     }
@@ -61,7 +64,7 @@ impl Project {
                 declare(
                     &name,
                     &format!("name = \"{name}\", net = terraform_data.net{cluster}.output.cidr"),
-                    INSTANCE_TYPE.0,
+                    "",
                 )?;
                 masters.push(format!("terraform_data.{name}.output.name"));
             }
@@ -70,7 +73,7 @@ impl Project {
                 declare(
                     &name,
                     &format!("name = \"{name}\", masters = join(\",\", [{}])", masters.join(", ")),
-                    INSTANCE_TYPE.0,
+                    AGENT_MEMORY.0,
                 )?;
             }
         }
@@ -87,10 +90,10 @@ impl Project {
         Ok(Self { program, dir, file })
     }
 
-    /// Edits the configuration so that every machine must be replaced.
-    pub fn change_instance_type(&self) -> Outcome<()> {
+    /// Edits the configuration so that the machine of every agent must be replaced.
+    pub fn resize_agents(&self) -> Outcome<()> {
         let text = fs::read_to_string(&self.file)?;
-        Ok(fs::write(&self.file, text.replace(INSTANCE_TYPE.0, INSTANCE_TYPE.1))?)
+        Ok(fs::write(&self.file, text.replace(AGENT_MEMORY.0, AGENT_MEMORY.1))?)
     }
 
     /// Runs the program in the project's directory, with a time limit and a memory limit.
