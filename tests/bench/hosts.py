@@ -14,6 +14,7 @@ from pathlib import Path
 NAMES = ["masters-1", "agents-1", "agents-2"]
 SITE = "bench"
 USER = "deploy"
+NODE_PORT = 30080
 TIMEOUT_SECONDS = 600
 
 
@@ -141,10 +142,11 @@ def apply(castrum, directory, hosts, settings):
     blueprint = {
         "apiVersion": "castrum/v1",
         "name": "bench",
-        "sites": {"here": {"provider": "ssh"}},
+        "sites": {"here": {"provider": "ssh", "settings": {"admin": ["0.0.0.0/0"]}}},
         "groups": {"masters": {"role": "master", "machines": machines[:1]}, "agents": {"role": "agent", "machines": machines[1:]}},
         "stack": {"name": os.environ.get("CASTRUM_TEST_STACK", "kubernetes"), "settings": settings},
     }
+    blueprint["groups"]["masters"]["openPorts"] = [f"{NODE_PORT}/tcp"]
     if len(hosts) == 1:
         blueprint["groups"] = {"servers": {"role": "master", "schedulable": True, "ingress": True, "machines": machines}}
         blueprint["https"] = {"email": "ops@example.org"}

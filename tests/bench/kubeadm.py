@@ -17,14 +17,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from hosts import apply, booted_hosts, cpu_seconds, poll
+from hosts import NODE_PORT, apply, booted_hosts, cpu_seconds, poll
 from kubeadm_setup import Payload, Setup
 
 REPEATS = 3
-NODE_PORT = 30080
 # The components that kubeadm has no counterpart of, and that can be disabled.
-EXTRAS = """admin-router alertmanager ingress load-balancer local-volumes log-server node-exporter prometheus registry
-    registry-mirror volume-backup""".split()
+EXTRAS = """admin-router alertmanager firewall ingress load-balancer local-volumes log-server node-exporter prometheus
+    registry registry-mirror volume-backup""".split()
 
 LABELS = {"app": "web"}
 CONTAINER = {

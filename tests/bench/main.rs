@@ -151,6 +151,7 @@ fn report_nodes(table: &mut Table) -> Result<(), Error> {
     for (role, [memory, disk, cpu]) in goals {
         let value = |name: &str| usage[&format!("{role} {name}")];
         table.print_row(&format!("idle {role}: memory with the OS (PSS)"), value("memory"), "MiB", memory);
+        table.print_row("  of which anonymous", value("anonymous memory"), "MiB", none);
         table.print_row("  disk without the OS image", value("disk"), "MB", disk);
         table.print_row("  share of a core, all processes", value("cpu"), "%", f64::INFINITY);
         table.print_row("  share of a core, Castrum's own processes", value("own cpu"), "%", cpu);
@@ -352,8 +353,7 @@ fn report_scale(table: &mut Table) -> Result<(), Error> {
     if let Some(terraform) = &terraform {
         let usage = terraform.measure(&["apply", "-auto-approve"])?;
         table.print_comparison(&usage, &thousand, no_goal);
-        let ratio = usage.cpu / (thousand.cpu - scale::simulator_cpu(&thousand).unwrap_or_default());
-        table.print_verdict("    without the simulator", ratio, "times", 25.0, ratio >= 25.0);
+        table.print_without_simulator(&usage, &thousand, 25.0);
     }
     if thousand.exceeded.is_none() {
         report_later_plans(table, &cluster, terraform.as_ref())?;
@@ -388,7 +388,9 @@ fn report_later_plans(
         f64::INFINITY,
     );
     if let Some(terraform) = terraform {
-        table.print_comparison(&terraform.measure_median(&["plan", "-detailed-exitcode"])?, &unchanged, 10.0);
+        let usage = terraform.measure_median(&["plan", "-detailed-exitcode"])?;
+        table.print_comparison(&usage, &unchanged, 10.0);
+        table.print_without_simulator(&usage, &unchanged, f64::INFINITY);
     }
 
     cluster.resize_agents()?;
@@ -401,7 +403,9 @@ fn report_later_plans(
     );
     if let Some(terraform) = terraform {
         terraform.resize_agents()?;
-        table.print_comparison(&terraform.measure_median(&["plan"])?, &replacement, 2.0);
+        let usage = terraform.measure_median(&["plan"])?;
+        table.print_comparison(&usage, &replacement, 2.0);
+        table.print_without_simulator(&usage, &replacement, f64::INFINITY);
     }
     Ok(())
 }
@@ -454,6 +458,18 @@ impl Table {
         let ratio = terraform.cpu / castrum.cpu;
         let met = castrum.exceeded.is_none() && (ratio >= goal || goal.is_infinite());
         self.print_verdict("  less CPU than Terraform", ratio, "times", goal, met);
+    }
+
+    /// Prints the same ratio without the CPU time of the simulator, which stands for the provider and the nodes.
+    fn print_without_simulator(&mut self, terraform: &Usage, castrum: &Usage, goal: f64) {
+        let ratio = terraform.cpu / (castrum.cpu - scale::simulator_cpu(castrum).unwrap_or_default());
+        self.print_verdict(
+            "    without the simulator",
+            ratio,
+            "times",
+            goal,
+            ratio >= goal || goal.is_infinite(),
+        );
     }
 
     /// Prints the growth in CPU time for ten times the nodes.

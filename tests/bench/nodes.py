@@ -22,13 +22,13 @@ def units(host):
     return {cgroup.name: cgroup for cgroup in host.cgroup.glob("system.slice/*.service")}
 
 
-def pss_mib(cgroup):
+def pss_mib(cgroup, field="Pss"):
     total = 0
     for processes in cgroup.rglob("cgroup.procs"):
         with contextlib.suppress(FileNotFoundError):
             for pid in processes.read_text().split():
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                    total += sum(map(int, re.findall(r"^Pss: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.M)))
+                    total += sum(map(int, re.findall(rf"^{field}: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.M)))
     return total / 1024
 
 
@@ -53,6 +53,7 @@ def report(host, before, after):
     disk = run("du", "--summarize", "--total", "--block-size=1", host.directory / "upper", host.directory / "data")
     return {
         "memory": pss_mib(host.cgroup),
+        "anonymous memory": pss_mib(host.cgroup, "Pss_Anon"),
         "disk": int(disk.split()[-2]) / 1e6,
         "cpu": cpu["all"],
         "own cpu": sum(share for name, share in cpu.items() if is_own(host, name)),
