@@ -32,7 +32,7 @@ use crate::identity::rotation::{CredentialsError, install_credentials};
 use crate::paths::Paths;
 use crate::preflight::{measure, peers, sites};
 use crate::renewal::renew_before_start;
-use crate::sync::run_blocking;
+use crate::sync::{lower_thread_priority, run_blocking};
 use activation::{activate, configure, create_data_dir, unit_link, write_bootstrap_config};
 use bundle::{UnpackError, unpack};
 use script::{ScriptError, restore, run_hook, run_member_operation};
@@ -135,9 +135,14 @@ impl ActionExecutor {
                 let bundle = self.verified_blob(&blob.digest).await?;
                 let target = paths.store().join(store_name(component, blob));
                 let runtimes = paths.runtimes();
-                run_blocking(move || unpack(&bundle, &target, &runtimes))
-                    .await
-                    .ok_or(ActionError::NoThread)??;
+                let is_prefetch = manifest.component(component).is_none();
+                let unpacking = run_blocking(move || {
+                    if is_prefetch {
+                        lower_thread_priority();
+                    }
+                    unpack(&bundle, &target, &runtimes)
+                });
+                unpacking.await.ok_or(ActionError::NoThread)??;
             }
             Action::CreateAccount { account, .. } => accounts::create(paths, account).await?,
             Action::CreateDirectory { component, path } => {

@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group, setpriority_process};
 
 /// A background task that is aborted when this handle is dropped.
 #[derive(Debug)]
@@ -42,6 +42,12 @@ pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
     // The receiver may have been dropped, which is not an error.
     thread.spawn(move || drop(sender.send(work()))).ok()?;
     receiver.await.ok()
+}
+
+/// Lets the current thread yield the CPU to the node's components. On Linux, each thread has its own nice value (setpriority(2)).
+pub(crate) fn lower_thread_priority() {
+    // After an error, the thread only keeps its priority.
+    let _: rustix::io::Result<()> = setpriority_process(None, 15);
 }
 
 /// Locks `mutex`, also if another thread panicked while holding it.

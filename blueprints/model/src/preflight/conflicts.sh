@@ -18,7 +18,15 @@ has_sign() {
 find_conflicts() {
     # Once components are installed, the signs are their own.
     [ -z "$(ls /opt/castrum/active/ 2>/dev/null)" ] || return 0
+
+    # One call usually rules out all units.
+    units=$(printf '%s\n' "$@" | sed -n 's/^unit://p')
+    # shellcheck disable=SC2086 # Each unit is one word.
+    states=$(systemctl show --property=ActiveState,UnitFileState $units </dev/null 2>/dev/null) || states=unknown
+    case $states in unknown | *=active* | *=reloading* | *=refreshing* | *=enabled*) absent= ;; *) absent=unit ;; esac
+
     for sign; do
+        [ "${sign%%:*}" != "$absent" ] || continue
         if has_sign "${sign%%:*}" "${sign#*:}" </dev/null 2>/dev/null; then echo "conflict $sign"; fi
     done
 }

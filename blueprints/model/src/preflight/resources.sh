@@ -1,5 +1,5 @@
 # measure_resources ROOT SUBJECT...: prints `measured SUBJECT NUMBER...` lines about the machine whose files are below ROOT.
-# A subject is `cpus`, `memory`, `disk:DIRECTORY` or a kernel requirement. Changes nothing.
+# A subject is `cpus`, `memory`, `disk:DIRECTORY` or a kernel requirement; others are skipped. Changes nothing.
 # The `ssh` provider runs it before it claims a machine, and the node agent before it installs anything.
 has_module() {
     [ ! -d "$root/sys/module/$1" ] || return 0
@@ -30,6 +30,7 @@ measure_resources() {
     root=${1%/}
     shift
     for subject; do
+        case ${subject%%:*} in cpus | memory | disk | filesystem | module | cgroup | sysctl) ;; *) continue ;; esac
         echo "measured $subject $(measure "${subject%%:*}" "${subject#*:}" </dev/null 2>/dev/null | tr '\n' ' ')"
     done
 }
