@@ -17,7 +17,7 @@ ports:
     from: outside
     purpose: the Kubernetes API
     healthCheck: {port: 6443, http: {path: /readyz, tls: true}}
-requirements: {cpus: 0.25, memoryMiB: 512}
+requirements: {cpus: 0.25, memoryMiB: 384}
 settings:
   serviceCidr:
     description: The range of Service addresses.
