@@ -162,15 +162,8 @@ impl Rendered {
 
     /// The component with the digest of its node's credentials, so that it restarts when they change.
     #[must_use]
-    pub fn with_credentials(self, credentials: &Digest) -> Self {
-        match &self.content {
-            Content::OfClass(instance) => instance.with_credentials(credentials).unwrap_or(self),
-            Content::Complete(manifest) if manifest.credentials.as_ref() == Some(credentials) => self,
-            Content::Complete(manifest) => Self::new(ComponentManifest {
-                credentials: Some(credentials.clone()),
-                ..(**manifest).clone()
-            }),
-        }
+    pub fn with_credentials(&self, credentials: &Digest) -> Self {
+        Self::new(ComponentManifest { credentials: Some(credentials.clone()), ..(**self.manifest()).clone() })
     }
 
     /// The node's component. The first call may have to copy it from the node's class.
@@ -609,6 +602,21 @@ impl Session<'_> {
         let rendered = self.render_one(name, node)?;
         self.shared.insert(key, rendered.clone());
         Ok(rendered)
+    }
+
+    /// Gives the result of [`Self::render`] and [`Rendered::with_credentials`], but hashes a component of a class only once.
+    pub fn render_with_credentials(
+        &mut self,
+        name: &ComponentName,
+        node: &NodeContext<'_>,
+        credentials: &Digest,
+    ) -> Result<Rendered, RenderError> {
+        if let Sharing::Shared(component) = self.classes.sharing(name, node)
+            && let Some(identity) = Identity::of(node)
+        {
+            return Ok(component.for_node_with_credentials(identity, credentials));
+        }
+        Ok(self.render(name, node)?.with_credentials(credentials))
     }
 
     /// Renders a component for a sample node of the group of `node`. All nodes of the group share the result, so it
@@ -1123,11 +1131,11 @@ mod tests {
                 assert_eq!(shared.manifest(), alone.manifest(), "{name} on {}", node.name);
                 assert_eq!(shared.digest, alone.digest, "{name} on {}", node.name);
 
-                let [first, second] = [node.name.as_str(), "renewed"].map(|text| Digest::of(text.as_bytes()));
-                let shared = shared.with_credentials(&first).with_credentials(&second);
+                let credentials = Digest::of(node.name.as_str().as_bytes());
+                let shared = session.render_with_credentials(name, node, &credentials).unwrap();
                 assert_eq!(
                     shared.manifest(),
-                    alone.with_credentials(&second).manifest(),
+                    alone.with_credentials(&credentials).manifest(),
                     "{name} on {}",
                     node.name
                 );

@@ -243,6 +243,13 @@ impl ClassComponent {
         Rendered { digest, content: Content::OfClass(Arc::new(instance)) }
     }
 
+    pub(super) fn for_node_with_credentials(&self, identity: Identity, credentials: &Digest) -> Rendered {
+        Self::for_node(
+            self.with_credentials(),
+            Identity { credentials: Some(credentials.clone()), ..identity },
+        )
+    }
+
     fn fill(&self, identity: &Identity) -> serde_json::Result<ComponentManifest> {
         serde_json::from_str(&self.json.fill(identity))
     }
@@ -276,17 +283,6 @@ pub(super) struct ClassInstance {
 }
 
 impl ClassInstance {
-    /// `None` if the component already has these `credentials`.
-    pub(super) fn with_credentials(&self, credentials: &Digest) -> Option<Rendered> {
-        let component = match &self.identity.credentials {
-            Some(own) if own == credentials => return None,
-            Some(_) => &self.component,
-            None => self.component.with_credentials(),
-        };
-        let identity = Identity { credentials: Some(credentials.clone()), ..self.identity.clone() };
-        Some(ClassComponent::for_node(component, identity))
-    }
-
     pub(super) fn outline(&self) -> &Arc<ComponentManifest> {
         &self.component.outline
     }

@@ -24,7 +24,6 @@ use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
 use crate::firewall;
 use crate::infra::enrollment;
-use crate::lock::PendingRestore;
 use crate::observed::Observed;
 
 /// The node-specific fields of a manifest, apart from its components.
@@ -148,9 +147,11 @@ impl RenderCache {
         Self { sampling, ..Self::default() }
     }
 
-    /// Gives `node` its group's sample components from now on.
+    /// Gives `node` its group's sample components from now on, and no longer lists it. The files that list nodes thus change, as
+    /// they do in a run while the node has no machine, even if it gets its old address again.
     pub(crate) fn sample(&mut self, node: &NodeName) {
         self.sampling.sampled.insert(node.clone());
+        self.sampling.unlisted.insert(node.clone());
         self.nodes.remove(node);
     }
 
@@ -263,15 +264,26 @@ impl RenderCache {
         let mut reusable = cached.content.take().map_or_else(Vec::new, |content| content.components.clone());
         reusable.append(&mut cached.reusable);
         let is_sampled = self.sampling.sampled.contains(node.name);
+        // The nodes of a group share their samples, unless a rotation must restart those.
+        let shares_components = is_sampled && !self.sampling.has_rotation;
+        let credentials = if shares_components { None } else { cached.credentials.as_ref() };
+        let credentials = credentials.map(|credentials| credentials.component_digest());
+
         let render = |&name: &&ComponentName| {
             if let Some(rendered) = reusable.iter().find(|old| old.outline().name == *name) {
                 return Ok(rendered.clone());
             }
 
+            let reads_credentials = desired.renderer.depends_on_certificates(name);
+            let credentials = if reads_credentials { credentials.as_ref() } else { None };
+            let mut rendered = render_component(session, name, node, credentials, is_sampled)?;
+
             // A removed master that returns must keep running the component that notices its removal.
             let is_excluded = node.role == Role::Master && members::excludes(desired, name, node.name);
-            let restore = if is_excluded { None } else { restores.get(name) };
-            let rendered = render_component(session, name, node, restore, is_sampled)?;
+            if !is_excluded && let Some(restore) = restores.get(name) {
+                rendered = session.with_restore(&rendered, node, &restore.id, &restore.snapshot)?;
+            }
+
             let mut held = self.held_versions.get(name).cloned();
             if node.architecture != desired.architecture {
                 held = held.and_then(|mut held| {
@@ -285,16 +297,9 @@ impl RenderCache {
                 None => rendered,
             })
         };
-        let mut rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
+        let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
 
-        // The nodes of a group share their samples, unless a rotation must restart those.
         let credentials = cached.credentials.clone();
-        if let Some(credentials) = &credentials
-            && (!is_sampled || self.sampling.has_rotation)
-        {
-            rendered = with_credentials(&desired.renderer, rendered, credentials);
-        }
-
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
         cached.content = Some(Arc::clone(&content));
         Ok(content)
@@ -353,33 +358,19 @@ impl RenderedNode {
     }
 }
 
-/// Makes the components that read the node's credentials restart when those change.
-fn with_credentials(
-    renderer: &Renderer,
-    components: Vec<Rendered>,
-    credentials: &Credentials,
-) -> Vec<Rendered> {
-    let digest = credentials.component_digest();
-    let add_credentials = |rendered: Rendered| {
-        let reads_them = renderer.depends_on_certificates(&rendered.outline().name);
-        if reads_them { rendered.with_credentials(&digest) } else { rendered }
-    };
-    components.into_iter().map(add_credentials).collect()
-}
-
-/// Renders a component for a node, including its pending restore.
+/// Renders a component for a node. It restarts when the digest of the `credentials` changes.
 fn render_component(
     session: &mut Session<'_>,
     name: &ComponentName,
     node: &NodeContext<'_>,
-    restore: Option<&PendingRestore>,
+    credentials: Option<&Digest>,
     is_sampled: bool,
 ) -> Result<Rendered, RenderError> {
-    let render = if is_sampled { Session::render_sample } else { Session::render };
-    let rendered = render(session, name, node)?;
-    match restore {
-        Some(restore) => session.with_restore(&rendered, node, &restore.id, &restore.snapshot),
-        None => Ok(rendered),
+    match (is_sampled, credentials) {
+        (false, None) => session.render(name, node),
+        (false, Some(credentials)) => session.render_with_credentials(name, node, credentials),
+        (true, None) => session.render_sample(name, node),
+        (true, Some(credentials)) => Ok(session.render_sample(name, node)?.with_credentials(credentials)),
     }
 }
 
