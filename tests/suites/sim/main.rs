@@ -42,6 +42,7 @@ mod restores;
 mod rollout;
 mod rollout_failures;
 mod safety;
+mod samples;
 mod scale_out;
 mod shellcheck;
 mod small_groups;
