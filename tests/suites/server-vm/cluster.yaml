@@ -10,7 +10,7 @@ groups:
     role: master
     schedulable: true
     ingress: true
-    size: { cpus: 2, memory: 4GiB, disk: 24GiB }
+    size: { cpus: 2, memory: 2GiB, disk: 24GiB }
     cloudInit:
       bootcmd:
         # With two emulated CPUs, Linux would read the time from the slow HPET. Under QEMU 7.2, it can also panic while it
@@ -46,7 +46,7 @@ software:
           printf 'Content-Type: text/plain\r\n\r\n'
           psql -Atc 'SELECT 6 * 7'
 
-# An emulated machine is too slow for the default timeouts and leases, and for monitoring beside the control plane.
+# An emulated machine is too slow for the default timeouts and leases.
 timeouts: { boot: 20m, ready: 40m, heartbeat: 5m, check: 3m }
 stack:
   name: kubernetes
@@ -54,8 +54,3 @@ stack:
     kube-apiserver: { extraArgs: { etcd-healthcheck-timeout: 20s, etcd-readycheck-timeout: 20s } }
     kube-controller-manager: { extraArgs: { leader-elect: false, node-monitor-grace-period: 5m } }
     kube-scheduler: { extraArgs: { leader-elect: false } }
-    admin-router: { enabled: false }
-    alertmanager: { enabled: false }
-    log-server: { enabled: false }
-    node-exporter: { enabled: false }
-    prometheus: { enabled: false }

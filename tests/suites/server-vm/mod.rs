@@ -27,6 +27,7 @@ fn one_server_runs_a_confined_app_and_its_database() {
             scenario("memory limit", &app_has_its_memory_limit),
             scenario("signals", &confined_command_sends_signals),
             scenario("backup", &backup_is_verified),
+            scenario("memory", &nothing_was_killed_for_lack_of_memory),
             scenario("AppArmor", &app_is_confined_and_nothing_was_denied),
             scenario("restriction", &restriction_denies_the_signal_without_the_workaround),
             teardown("destroy", &TestCluster::destroy_ok),
@@ -84,8 +85,22 @@ fn restriction_denies_the_signal_without_the_workaround(world: &TestCluster) {
 }
 
 fn backup_is_verified(world: &TestCluster) {
+    // With this much data, restic reaches its usual peak of memory, and the page cache fills up.
+    let fill = "CREATE TABLE filler AS SELECT n, gen_random_uuid(), repeat(md5(n::text), 30) FROM generate_series(1, 200000) n";
+    world.kubectl(&["exec", "db-0", "--", "psql", "--command", fill]);
+
     run(world, &["backup", "create"]);
     run(world, &["backup", "verify"]);
+}
+
+fn nothing_was_killed_for_lack_of_memory(world: &TestCluster) {
+    let memory = ssh(world, SERVER, "grep -E '^(MemTotal|MemAvailable|SwapTotal|AnonPages):' /proc/meminfo");
+    println!("{memory}");
+
+    assert_eq!(ssh(world, SERVER, "grep oom_kill /proc/vmstat").trim(), "oom_kill 0");
+    let evictions =
+        world.kubectl_line("get events --all-namespaces --field-selector=reason=Evicted --output=name");
+    assert_eq!(evictions.trim(), "");
 }
 
 fn app_is_confined_and_nothing_was_denied(world: &TestCluster) {
