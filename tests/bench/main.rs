@@ -378,6 +378,8 @@ fn report_later_plans(
     terraform: Option<&Project>,
 ) -> Result<(), Error> {
     cluster.measure(&["keys", "rotate", "--yes"])?;
+    // A plan does not save the simulated world, so its nodes would otherwise finish the rotation again in every plan.
+    cluster.measure(&["apply", "--yes"])?;
 
     // With this flag, a plan that has changes fails the benchmark.
     let unchanged = cluster.measure_median(&["plan", "--detailed-exitcode"])?;

@@ -452,6 +452,32 @@ fn many_random_scenarios_delete_only_named_data() {
 }
 
 #[test]
+#[ignore = "slow: `make test-soak` runs it"]
+fn plan_that_is_too_long_to_check_needs_its_own_approval() {
+    let project = Project(tempfile::tempdir().expect("a directory"));
+    project.edit(|blueprint| {
+        *blueprint = json!({
+            "apiVersion": "castrum/v1",
+            "name": "large",
+            "sites": { "here": { "provider": "sim", "settings": { "fixed": ["cpus"] } } },
+            "groups": { "masters": { "role": "master" }, "agents": { "role": "agent", "count": 1_300 } },
+            "stack": { "name": concat!(env!("CARGO_MANIFEST_DIR"), "/../../blueprints/examples/stack") },
+            "rollout": { "maxUnavailable": 1 },
+        });
+    });
+    project.run("apply --yes", 0);
+    project.edit(|blueprint| blueprint["groups"]["agents"]["size"] = json!({ "cpus": 8 }));
+    let state = project.read(STATE);
+
+    let [_, refusal] = project.run("apply --yes", REFUSED);
+
+    assert!(refusal.contains("Incomplete plan") && refusal.contains("--allow-incomplete-plan"), "{refusal}");
+    assert_eq!(project.read(STATE), state);
+    project.edit(|blueprint| blueprint["rollout"]["maxUnavailable"] = json!("10%"));
+    assert_eq!(project.json("plan")["complete"], true);
+}
+
+#[test]
 fn state_that_has_diverged_is_stale_despite_a_higher_serial() {
     let project = Project::applied(&json!([]));
     let earlier = project.read(STATE);
