@@ -36,7 +36,7 @@ impl Batch {
         replaced.filter(|name| desired.nodes.get(*name).is_some_and(is_candidate)).cloned().collect()
     }
 
-    /// `None` if `round` has no step for any of the `candidates`, or if few agents would be set aside.
+    /// `None` if `round` has no step for any of the `candidates`, or if the cluster has few other agents.
     pub(super) fn of(round: &Plan, candidates: &BTreeSet<NodeName>, desired: &Desired) -> Option<Self> {
         let nodes = round.steps.iter().filter_map(|step| step.action.node());
         let nodes: BTreeSet<_> = nodes.filter(|node| candidates.contains(node)).collect();
