@@ -9,6 +9,12 @@ ln -sf /run/systemd/resolve/resolv.conf "$root/etc/resolv.conf"
 # Unlike a container, a machine has a console to log in at.
 rm "$root/etc/systemd/system-generators/systemd-getty-generator" "$root/etc/systemd/system/getty@tty1.service"
 
+# Cloud-init names the network interfaces once, and configures them by name. If udev renamed one afterwards, as it does on a slow
+# or busy machine, the node would have no network.
+dropin="$root/etc/systemd/system/cloud-init-local.service.d"
+mkdir -p "$dropin"
+printf '[Unit]\nAfter=systemd-udev-trigger.service\n\n[Service]\nExecStartPre=-udevadm settle --timeout=300\n' > "$dropin/udev.conf"
+
 if [ "$target" = vm ]; then
     modules=list
     printf '%s\n' virtio_pci virtio_blk virtio_scsi sd_mod ext4 crc32c > "$root/etc/initramfs-tools/modules"
