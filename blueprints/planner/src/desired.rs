@@ -112,7 +112,7 @@ pub struct Desired {
 
 impl Desired {
     /// Adjusts the desired state to the machines that exist. A node whose machine is in another site keeps that
-    /// machine, marked for replacement, until it is deleted. A node whose role changes keeps its old role until then.
+    /// machine, marked for replacement, until it is deleted. A node whose role or disks change keeps the old ones until then.
     /// Undeclared masters are kept until the declared ones hold enough votes. Firewalls admit the nodes that leave a site.
     #[must_use]
     pub fn adjusted_to(&self, observed: &Observed) -> Cow<'_, Self> {
@@ -127,7 +127,10 @@ impl Desired {
         let is_moving = self.site_moves.is_in_progress(observed);
 
         let as_declared = moved.is_empty() && needed.is_empty() && removed.is_empty() && !is_moving;
-        if as_declared && self.state.previous_roles().next().is_none() {
+        if as_declared
+            && self.state.previous_roles().next().is_none()
+            && self.state.previous_disks().is_empty()
+        {
             return Cow::Borrowed(self);
         }
 
@@ -151,18 +154,21 @@ impl Desired {
         if is_moving {
             self.site_moves.adjust(Arc::make_mut(&mut adjusted.resources), observed);
         }
-        adjusted.keep_roles(observed);
+        adjusted.keep_roles_and_disks(observed);
         Cow::Owned(adjusted)
     }
 
-    /// Keeps each node in the role that it joined with for as long as its machine exists.
-    fn keep_roles(&mut self, observed: &Observed) {
-        let nodes = Arc::make_mut(&mut self.nodes);
-        for (name, role) in self.state.previous_roles().filter(|(name, _)| self.state.is_replaced(name)) {
-            if let Some(node) =
-                nodes.get_mut(name).filter(|node| observed.resources.contains_key(&node.machine))
-            {
+    /// Gives each node the role and the data disks that it joined with, for as long as its machine exists.
+    fn keep_roles_and_disks(&mut self, observed: &Observed) {
+        for (name, node) in Arc::make_mut(&mut self.nodes) {
+            if !self.state.is_replaced(name) || !observed.resources.contains_key(&node.machine) {
+                continue;
+            }
+            if let Some(role) = self.state.lifecycles()[name].previous_role() {
                 node.role = role;
+            }
+            if let Some(disks) = self.state.previous_disks().get(name) {
+                node.disks.clone_from(disks);
             }
         }
     }

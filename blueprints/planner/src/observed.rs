@@ -35,6 +35,8 @@ pub struct Observed {
     pub listening_since: Option<Timestamp>,
     /// The nodes to which a manifest is being published, so their status may be about to change.
     pub publishing: BTreeSet<NodeName>,
+    /// The nodes that are being cordoned before their removal. That can take hours, because their volumes move first.
+    pub cordoning: BTreeSet<NodeName>,
     /// The nodes that were issued a certificate since the CLI last read the keyring.
     pub admitted: BTreeSet<NodeName>,
     /// The progress of each node that this run decommissions.
@@ -244,6 +246,11 @@ impl Observed {
     /// listed.
     pub fn observation_failure(&self, path: &ResourcePath) -> Option<&UnobservedSite> {
         self.unobserved.iter().find(|it| it.site == path.site && it.kind.is_none_or(|kind| kind == path.kind))
+    }
+
+    /// Whether this run has begun to take the node out of service permanently.
+    pub(crate) fn is_decommissioning(&self, node: &NodeName) -> bool {
+        self.cordoning.contains(node) || self.decommissioning.contains_key(node)
     }
 
     pub fn record_decommission_stage(&mut self, node: &NodeName, stage: DecommissionStage) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{
     Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
 };
-use castrum_model::resource::{Capabilities, MachineProperty, PowerState, UnobservedSite};
+use castrum_model::resource::{Capabilities, Disk, MachineProperty, PowerState, UnobservedSite};
 use castrum_model::status::Phase;
 use castrum_planner::change::{MachineDiff, update_replacement_marks};
 use castrum_planner::forecast::forecast;
@@ -415,6 +415,30 @@ fn change_roles(harness: &mut Harness, observed: &Observed, roles: [(&str, Role)
     );
     let desired = harness.desired();
     harness.project.change(|record| replacements.record(&mut record.state, &desired, observed));
+}
+
+#[test]
+fn node_keeps_its_data_disks_until_its_machine_is_deleted() {
+    let mut cluster = small(2);
+    let mut fixture = PlanFixture::converged(&cluster);
+    let mut record = cluster.record.clone();
+    let sites = cluster.capabilities(|provider| provider.immutable = [MachineProperty::Disks].into());
+    record.state.apply(StateChange::SetAppliedMachines(machine_configs(&cluster.blueprint, &sites)));
+
+    // The second change comes before any machine is replaced.
+    for mount in ["/first", "/second"] {
+        let disks = vec![Disk { size_gib: 10, mount: mount.to_owned() }];
+        cluster.blueprint.groups.get_mut("agents").expect("a group").disks = disks;
+        fixture.desired = cluster.desired();
+        let changes = MachineDiff::new(&record, machine_configs(&cluster.blueprint, &sites), &sites);
+        changes.record(&mut record.state, &fixture.desired, &fixture.observed);
+    }
+    fixture.desired.state = record.state;
+    fixture.observed.record_deletion(&machine("agents-1"));
+
+    let nodes = &fixture.desired.adjusted_to(&fixture.observed).nodes;
+    assert_eq!(nodes["agents-1"].disks[0].mount, "/second");
+    assert_eq!(nodes["agents-2"].disks, []);
 }
 
 const SWAPPED_ROLES: [(&str, Role); 2] = [("agents", Role::PublicAgent), ("edges", Role::Agent)];

@@ -119,6 +119,16 @@ fn node_with_a_manifest_in_flight_counts_as_down() {
 }
 
 #[test]
+fn node_whose_cordon_is_running_stays_the_canary() {
+    let mut fixture = PlanFixture::converged(&test_cluster(6, 1).limits(|limits| limits.max_unavailable = 2));
+    fixture.desired.state.mark_for_replacement((1..=6).map(|number| name(&format!("agents-{number}"))));
+    // Otherwise a healthy node would go first.
+    fixture.set_phase("agents-1", "runtime", Phase::Starting);
+    fixture.observed.cordoning.insert(name("agents-1"));
+    assert_eq!(fixture.steps(), ["cordon agents-1"]);
+}
+
+#[test]
 fn replacement_waits_while_an_earlier_replacement_is_unhealthy() {
     let limits = |limits: &mut Limits| (limits.max_unavailable, limits.min_ready_seconds) = (2, 0);
     let mut fixture = PlanFixture::converged(&test_cluster(3, 1).limits(limits));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::ChangeClass;
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
+use castrum_model::resource::{Capabilities, Disk, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
 use castrum_model::settings::plain_text;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,8 @@ pub struct MachineDiff {
     differing: BTreeSet<NodeName>,
     /// The role that each machine was created with, if its declared role has changed.
     former_roles: BTreeMap<NodeName, Role>,
+    /// The data disks that each machine was created with, if its declared mount points have changed.
+    former_disks: BTreeMap<NodeName, Vec<Disk>>,
 }
 
 impl MachineDiff {
@@ -85,6 +87,9 @@ impl MachineDiff {
             let mut nodes: BTreeSet<NodeName> = comparison.ordinals().map(name).collect();
             nodes.retain(|node| !record.state.scaling().omits(group, node));
             diff.former_roles.extend(nodes.iter().filter_map(|node| Some((node.clone(), role?))));
+            if from.disks != to.disks {
+                diff.former_disks.extend(nodes.iter().map(|node| (node.clone(), from.data_disks())));
+            }
             diff.changes.push(MachineChange { group: group.clone(), nodes, class, differences });
         }
         diff
@@ -94,7 +99,7 @@ impl MachineDiff {
     /// records the desired configuration of each group as applied.
     pub fn record(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
         update_replacement_marks(state, desired, observed, &self.differing);
-        self.record_previous_roles(state, desired, observed);
+        self.record_old_machines(state, desired, observed);
         let mut machines = state.applied_machines().clone();
         for (group, to) in &self.desired {
             let known = machines.get(group);
@@ -110,15 +115,21 @@ impl MachineDiff {
         state.apply(StateChange::SetAppliedMachines(machines));
     }
 
-    /// Records the current role of each node that is about to be replaced or moved. The node keeps that role until it has
-    /// a new machine.
-    fn record_previous_roles(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
+    /// Records the current role and data disks of each node that is about to be replaced or moved. The node keeps them until
+    /// it has a new machine.
+    fn record_old_machines(&self, state: &mut ClusterState, desired: &Desired, observed: &Observed) {
         let effective = desired.adjusted_to(observed);
         let moves = |name: &NodeName| {
             let machine = |cluster: &Desired| cluster.nodes.get(name).map(|node| node.machine.clone());
             machine(&effective) != machine(desired)
         };
-        // Let an already recorded role win, because it belongs to a machine that still exists.
+
+        // Let an existing record win, because it belongs to a machine that still exists.
+        let mut disks = self.former_disks.clone();
+        disks.extend(state.previous_disks().clone());
+        disks.retain(|node, _| state.is_replaced(node) || moves(node));
+        state.apply(StateChange::SetPreviousDisks(disks));
+
         let mut roles = self.former_roles.clone();
         roles.extend(state.previous_roles().map(|(node, role)| (node.clone(), role)));
         for (node, role) in roles {

@@ -491,7 +491,7 @@ fn optional_component_and_its_readers_report_their_causes() {
         .insert(name("network"), ComponentDeployment { unknown: 1, ..ComponentDeployment::default() });
     let fixed = || on().replace("network/component.yaml", "{range: {class", "{enabled: {class");
     let range = "components.network.settings.range: a -> b";
-    let cases = [
+    let cases = vec![
         (on(), off(), vec!["network restart reversible: the component is disabled".to_owned()]),
         (off(), on(), vec!["network live reversible: the component is added".to_owned()]),
         (

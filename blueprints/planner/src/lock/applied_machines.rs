@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{Digest, GroupName, ResourceKind, Role, SiteName};
 use castrum_model::os::{Architecture, unrecorded_release};
-use castrum_model::resource::{Capabilities, MachineSettings};
+use castrum_model::resource::{Capabilities, Disk, MachineSettings};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 
@@ -140,6 +140,11 @@ impl MachineConfig {
 
     pub(crate) fn is_for_existing_hosts(&self) -> bool {
         self.cpus == 0
+    }
+
+    pub(crate) fn data_disks(&self) -> Vec<Disk> {
+        let sizes = self.disk_sizes_gib.iter().copied().chain(std::iter::repeat(0));
+        self.disks.iter().cloned().zip(sizes).map(|(mount, size_gib)| Disk { size_gib, mount }).collect()
     }
 
     /// The zone of the node with this 1-based ordinal.

@@ -6,6 +6,7 @@ use castrum_model::availability::PinnedAvailability;
 use castrum_model::manifest::Blob;
 use castrum_model::membership::{MemberList, MemberLists, pin_member_list};
 use castrum_model::names::{ComponentName, NodeName, Role, SiteName, Timestamp};
+use castrum_model::resource::Disk;
 use castrum_model::wireguard::PeerList;
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +44,8 @@ pub struct ClusterState {
     cordons: BTreeMap<NodeName, PinnedAvailability>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     lifecycles: BTreeMap<NodeName, NodeLifecycle>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    previous_disks: BTreeMap<NodeName, Vec<Disk>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     applied_components: AppliedConfigs,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -145,6 +148,8 @@ pub enum StateChange {
         node: NodeName,
         role: Option<Role>,
     },
+    /// Records the data disks that nodes keep until they have new machines.
+    SetPreviousDisks(BTreeMap<NodeName, Vec<Disk>>),
     /// Forgets the cordon and the decommissioning of a node that is neither declared nor has a machine.
     ForgetNode(NodeName),
     /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`],
@@ -284,6 +289,11 @@ impl ClusterState {
         self.lifecycles.iter().filter_map(|(node, lifecycle)| Some((node, lifecycle.previous_role()?)))
     }
 
+    /// The data disks of the machines that await their replacement, if the blueprint has changed them.
+    pub fn previous_disks(&self) -> &BTreeMap<NodeName, Vec<Disk>> {
+        &self.previous_disks
+    }
+
     /// Makes one transition. A change whose precondition no longer holds, because another run was first,
     /// silently does nothing, so read the state afterwards if the result matters.
     pub fn apply(&mut self, change: StateChange) {
@@ -374,9 +384,11 @@ impl ClusterState {
             }
             StateChange::ClearLifecycle(node) => {
                 self.lifecycles.remove(&node);
+                self.previous_disks.remove(&node);
             }
             StateChange::Decommission { node, at } => self.set_decommissioned_at(node, Some(at)),
             StateChange::SetPreviousRole { node, role } => self.set_previous_role(node, role),
+            StateChange::SetPreviousDisks(disks) => self.previous_disks = disks,
             StateChange::ForgetNode(node) => {
                 self.cordons.remove(&node);
                 self.set_decommissioned_at(node, None);
@@ -397,6 +409,7 @@ impl ClusterState {
                     components.into_iter().map(|(name, config)| (name, vec![config])).collect();
                 self.applied_machines = machines;
                 self.backed_up_changes.clear();
+                self.previous_disks.clear();
                 for node in self.lifecycles.keys().cloned().collect::<Vec<_>>() {
                     self.set_previous_role(node, None);
                 }

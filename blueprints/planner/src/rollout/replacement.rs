@@ -30,7 +30,7 @@ const MARKED: &str = "its machine is marked for replacement";
 /// The nodes whose machines are being replaced.
 pub(crate) struct Replacements<'a> {
     pub(crate) due: BTreeSet<&'a NodeName>,
-    /// The marked nodes that this run has already cordoned or drained.
+    /// The marked nodes that this run has begun to cordon or drain.
     pub(crate) begun: BTreeSet<&'a NodeName>,
     /// The unmarked nodes whose machine is missing, or is newer than every marked machine of their group.
     pub(crate) newer: BTreeSet<&'a NodeName>,
@@ -38,7 +38,7 @@ pub(crate) struct Replacements<'a> {
 
 impl<'a> Replacements<'a> {
     fn new(desired: &'a Desired, observed: &'a Observed, due: BTreeSet<&'a NodeName>) -> Self {
-        let begun = due.iter().copied().filter(|name| observed.decommissioning.contains_key(*name)).collect();
+        let begun = due.iter().copied().filter(|name| observed.is_decommissioning(name)).collect();
         let created_at = |node: &DesiredNode| Some(observed.machine(&node.machine)?.created_at);
         let mut newest_marked: BTreeMap<&GroupName, Timestamp> = BTreeMap::new();
         for node in due.iter().map(|name| &desired.nodes[*name]) {

@@ -84,7 +84,7 @@ fn departing_nodes<'a>(draft: &Draft<'a>) -> BTreeSet<&'a NodeName> {
     let desired = draft.desired;
     let observed = draft.observed;
     let leaves = |name: &NodeName, machine: &ResourcePath| {
-        desired.is_replaced(machine) && observed.decommissioning.contains_key(name)
+        desired.is_replaced(machine) && observed.is_decommissioning(name)
     };
     let gone = |machine: &ResourcePath| {
         !observed.resources.contains_key(machine) && unobserved_reason(draft, machine).is_none()

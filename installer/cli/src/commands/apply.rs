@@ -94,11 +94,12 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
     let target = target(args.images, &args.components);
 
     if args.os {
-        return Ok(summarize(context.platform(), &ops::update_os(&context, &terminal).await?, global));
+        let result = Box::pin(ops::update_os(&context, &terminal)).await?;
+        return Ok(summarize(context.platform(), &result, global));
     }
 
     if !args.preview.check {
-        if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
+        if let Some(result) = Box::pin(ops::upgrade(&context, &terminal, target)).await? {
             return Ok(summarize(context.platform(), &result, global));
         }
         if global.output != Format::Table {
@@ -124,7 +125,7 @@ pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Erro
     let result = if args.os {
         ops::cancel_os_update(&context, &terminal).await?
     } else {
-        ops::rollback(&context, &terminal, target).await?
+        Box::pin(ops::rollback(&context, &terminal, target)).await?
     };
     Ok(summarize(context.platform(), &result, global))
 }

@@ -31,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_config::render::RenderError;
+use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_model::resource::ListedHost;
 use castrum_model::status::NodeStatus;
@@ -175,6 +176,7 @@ impl Engine {
                 self.fleet.set_endpoints(endpoints(&current, &observed));
             }
             observed.publishing = run.publishing().collect();
+            observed.cordoning = run.cordoning().collect();
 
             let mut plan = planner.plan(&current, &observed, now)?;
             run.waiting.track(&mut plan);
@@ -455,6 +457,14 @@ impl<'e> Run<'e> {
     /// The nodes for which a manifest is being published.
     fn publishing(&self) -> impl Iterator<Item = NodeName> {
         self.running.iter().filter(|id| matches!(id, StepId::Publish { .. })).filter_map(StepId::node)
+    }
+
+    /// The nodes whose decommissioning is in its first step.
+    fn cordoning(&self) -> impl Iterator<Item = NodeName> {
+        self.running.iter().filter_map(|id| match id {
+            StepId::Decommission { node, stage: DecommissionStep::Cordon } => Some(node.clone()),
+            _ => None,
+        })
     }
 
     /// Whether `step` publishes a manifest for a node that already has a publish in progress. If the newer
