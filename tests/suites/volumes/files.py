@@ -1,8 +1,10 @@
 """`create DIR` makes files with every attribute that a move must keep. `describe DIR` prints those attributes.
 
 `map DIR` writes to a file through a memory mapping, and again once the file `resume` exists in the working directory.
+`swap DIR` exchanges two directories and exchanges them back, until that file exists. Each of their files holds the directory's name.
 """
 
+import ctypes
 import hashlib
 import mmap
 import os
@@ -15,6 +17,8 @@ from pathlib import Path
 # The kernel's encoding of `u::rw,u:77:r,g::r,m::r,o::-` (posix_acl_xattr.h).
 ACL_ENTRIES = [(1, 6, -1), (2, 4, 77), (4, 4, -1), (16, 4, -1), (32, 0, -1)]
 ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in ACL_ENTRIES)
+AT_FDCWD = -100
+RENAME_EXCHANGE = 2
 
 
 def create():
@@ -60,6 +64,22 @@ def write_mapped():
         memory[:] = b"new"
 
 
+def swap():
+    for name in ["x", "y"]:
+        Path(name, "inner").mkdir(parents=True)
+        for number in range(200):
+            file = Path(name, "inner", str(number))
+            file.write_text(name)
+            os.utime(file, (1000, 1000))
+    Path("swapping").touch()
+
+    rename = ctypes.CDLL(None).renameat2
+    while not RESUME.exists():
+        for _ in range(2):
+            assert rename(AT_FDCWD, b"x", AT_FDCWD, b"y", RENAME_EXCHANGE) == 0
+            time.sleep(0.002)
+
+
 RESUME = Path("resume").absolute()
 os.chdir(sys.argv[2])
-{"create": create, "describe": describe, "map": write_mapped}[sys.argv[1]]()
+{"create": create, "describe": describe, "map": write_mapped, "swap": swap}[sys.argv[1]]()

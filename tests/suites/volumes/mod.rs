@@ -29,6 +29,7 @@ fn volumes_move_with_their_workloads() {
         setup("install", &install),
         scenario("attributes", &move_keeps_every_attribute),
         scenario("late changes", &move_keeps_late_changes),
+        scenario("renames and links", &move_follows_renamed_directories_and_separated_links),
         scenario("refusals", &impossible_moves_are_refused_before_anything_stops),
         scenario("access", &nodes_reach_only_their_own_moves),
         scenario("lookalike mount", &mount_with_the_path_of_a_volume_does_not_block_its_move),
@@ -199,6 +200,31 @@ fn move_keeps_late_changes(world: &TestCluster) {
     }
     let log = world.exec(control.other, "journalctl --unit=castrum-local-volumes");
     assert!(!log.contains("all files of"), "{log}");
+    assert_settles_on(world, control.other);
+}
+
+fn move_follows_renamed_directories_and_separated_links(world: &TestCluster) {
+    let control = locate(world, CONTROL);
+    let in_volume = |node: &str, script: &str| {
+        world.exec(node, &format!("cd {POOL}/*{}/data && {script}", control.volume))
+    };
+    in_volume(control.node, "printf first >one; for name in two twin link; do ln one $name; done");
+    drop(fs::remove_file(world.dir().join("resume")));
+    let swapper = start_files_script(world, "swap", &control.files(world, ""));
+    poll_until(SETTLE_TIMEOUT, "the first swap", || {
+        ok_if(control.files(world, "").join("swapping").exists())
+    });
+
+    let (_, command) = start_held_move(world);
+    in_volume(control.node, "printf second >new; mv new two; cp -p one new; mv new twin");
+    world.write("resume", "");
+    assert_ends(swapper, 0, "");
+    control.release(world);
+    assert_ends(command, 0, "moved to");
+
+    assert_eq!(in_volume(control.other, "cat x/inner/* y/inner/*"), "x".repeat(200) + &"y".repeat(200));
+    let links = in_volume(control.other, "cat one two; stat --printf=' %h' one link two twin");
+    assert_eq!(links, "firstsecond 2 2 1 1");
     assert_settles_on(world, control.other);
 }
 
@@ -433,6 +459,10 @@ fn database_loses_no_row_with_its_machines(world: &TestCluster) {
         let node = locate(world, "data-db-0").node;
         assert_ends(world.start(&["node", "replace", node, "--yes"]), 0, "~ move default/data-db-0");
         await_ready_nodes(world, 3);
+
+        // The old machines lack the disk, and must still send and receive volumes.
+        world.set("groups.agents.disks", json!([{ "size": "5GiB", "mount": "/data" }]));
+        apply(world);
 
         // The target does not exist yet when this plan is made.
         world.set("groups", json!({ "masters": { "role": "master" }, "workers": { "role": "agent" } }));

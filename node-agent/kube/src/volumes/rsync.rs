@@ -49,7 +49,10 @@ const VERIFY_FLAGS: [&str; 2] = ["--checksum", "--itemize-changes"];
 const MAX_PASSES: usize = 3;
 /// After a longer pass, so much may have changed that another one shortens the downtime.
 const SHORT_PASS: Duration = Duration::from_secs(30);
-/// The exit codes for files that could not be copied, and for files that have vanished.
+/// An update of the source node restarts its volume server.
+const RESTART_TIME: Duration = Duration::from_secs(5);
+/// The exit codes for a connection that has ended, for files that could not be copied, and for files that have vanished.
+const BROKEN_STREAM: i32 = 12;
 const PARTIAL_TRANSFER: i32 = 23;
 const VANISHED_FILES: i32 = 24;
 
@@ -76,16 +79,18 @@ fn exit_code(error: &anyhow::Error) -> Option<i32> {
 impl Transfer {
     /// Copies and verifies the files while their pods run. Returns the baseline up to which they are verified.
     pub async fn copy_live(&self) -> Result<Option<BaselineId>> {
-        self.catch_up().await.with_context(|| format!("failed to copy {}", self.volume))?;
-        // Otherwise the pods would be down while the disk writes the whole copy.
-        self.flush().await?;
-
         let mut verified = None;
-        for _ in 0..MAX_PASSES {
+        for pass in 0..MAX_PASSES {
             let started = Instant::now();
+            // The first baseline precedes the copy, so that a hard link that changes meanwhile is noticed.
             let changes = self.changes_since(verified).await;
+            changes.unlink_shared_files(self.files()).await?;
+            if pass == 0 {
+                self.catch_up().await.with_context(|| format!("failed to copy {}", self.volume))?;
+            }
             if changes.next.is_none() {
-                return Ok(None);
+                verified = None;
+                break;
             }
 
             // After a failure, the next list has all files. The final copy reports a lasting one.
@@ -97,6 +102,8 @@ impl Transfer {
                 break;
             }
         }
+
+        // Otherwise the pods would be down while the disk writes the whole copy.
         self.flush().await?;
         Ok(verified)
     }
@@ -104,8 +111,13 @@ impl Transfer {
     /// Completes the copy of a frozen source. Only the files that may have changed since `verified` are read.
     pub async fn copy_frozen(&self, verified: Option<BaselineId>) -> Result<()> {
         let changes = self.changes_since(verified).await;
+        changes.unlink_shared_files(self.files()).await?;
         self.converge(&changes).await.with_context(|| format!("failed to copy {}", self.volume))?;
         self.flush().await
+    }
+
+    fn files(&self) -> PathBuf {
+        self.directory.join(DATA_DIRECTORY)
     }
 
     async fn flush(&self) -> Result<()> {
@@ -123,6 +135,10 @@ impl Transfer {
                 Ok(()) | Err(Some(VANISHED_FILES)) => outcome = Ok(()),
                 // For example, the pod has truncated a file while rsync read it.
                 Err(Some(PARTIAL_TRANSFER)) => continue,
+                Err(Some(BROKEN_STREAM)) => {
+                    tokio::time::sleep(RESTART_TIME).await;
+                    continue;
+                }
                 Err(_) => break,
             }
             if started.elapsed() < SHORT_PASS {
@@ -189,7 +205,7 @@ impl Transfer {
         );
         let mut command = Command::new(&self.args.rsync);
         command.args(FLAGS).args(flags).arg(format!("--rsh={tunnel}"));
-        command.arg(format!("{}::volume/", self.source)).arg(self.directory.join(DATA_DIRECTORY));
+        command.arg(format!("{}::volume/", self.source)).arg(self.files());
         let mut rsync = ProcessGroup::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
 
         // The first errors name the cause.
@@ -205,6 +221,12 @@ impl Transfer {
 
         let status = rsync.0.wait().await?;
         if !status.success() {
+            if status.code() == Some(PARTIAL_TRANSFER) && errors.len() == 1 {
+                // The source then reported no cause.
+                errors.push(
+                    "look for a path of over 4,000 bytes, or for directories that keep changing".to_owned(),
+                );
+            }
             bail!(RsyncError { code: status.code(), message: format!("{} ({status})", errors.join("; ")) });
         }
         Ok(())
