@@ -213,6 +213,8 @@ fn hostile_schema_does_not_hang_validate() {
             .collect();
         json!({ "$defs": definitions, "$ref": "#/$defs/0" })
     };
+    let mut unused = chain(&|next| json!({ "allOf": [next, next], "unevaluatedProperties": false }));
+    unused["properties"] = json!({ "unset": { "$ref": unused.as_object_mut().unwrap().remove("$ref") } });
     let recursive = json!({ "$ref": "#" });
     let wide: Value = (0..300).map(|number| (number.to_string(), recursive.clone())).collect();
 
@@ -223,6 +225,7 @@ fn hostile_schema_does_not_hang_validate() {
         (chain(&|next| json!({ "allOf": [next, next] })), 10, "too long to check"),
         (chain(&|next| json!({ "anyOf": [next], "unevaluatedProperties": false })), 10, "too long to check"),
         (chain(&|next| json!({ "properties": { "b": next, "c": next } })), 0, ""),
+        (unused, 10, "too long to check"),
         (recursive.clone(), 10, "too long to check"),
         (
             json!({ "allOf": [{ "additionalProperties": recursive }, { "additionalProperties": recursive }] }),

@@ -13,19 +13,28 @@ const IN_PLACE: [&str; 7] = ["allOf", "anyOf", "oneOf", "not", "if", "then", "el
 /// Keywords that apply a map of schemas to the same value.
 const IN_PLACE_MAPS: [&str; 2] = ["dependencies", "dependentSchemas"];
 const FOR_ENTRIES: [&str; 3] = ["additionalProperties", "propertyNames", "unevaluatedProperties"];
+const UNEVALUATED: [&str; 2] = ["unevaluatedItems", "unevaluatedProperties"];
 const FOR_ITEMS: [&str; 5] = ["additionalItems", "contains", "items", "prefixItems", "unevaluatedItems"];
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unbounded {
     TooCostly,
     /// The schema has a reference that is not a JSON pointer into the same document.
     UnknownReference,
 }
 
+/// Succeeds if `schema` can be compiled quickly.
+pub(super) fn check_compilation(schema: &Value) -> Result<(), Unbounded> {
+    Estimate::new(schema).compile(schema)
+}
+
 /// Succeeds if `value` can be validated against `schema` quickly.
 pub(super) fn check(schema: &Value, value: &Value) -> Result<(), Unbounded> {
-    let has_inner_base = children(schema).any(has_base);
-    Estimate { root: schema, has_inner_base, steps: 0 }.visit(schema, value, 0)
+    Estimate::new(schema).visit(schema, value, 0)
+}
+
+fn has_unevaluated(schema: &Value) -> bool {
+    UNEVALUATED.iter().any(|key| schema.get(key).is_some())
 }
 
 /// Whether a part of the schema has an identifier, at which its own pointers would start.
@@ -46,6 +55,19 @@ struct Estimate<'a> {
 }
 
 impl<'a> Estimate<'a> {
+    fn new(root: &'a Value) -> Self {
+        Self { root, has_inner_base: children(root).any(has_base), steps: 0 }
+    }
+
+    /// The compiler shares the target of a reference, except for the [`UNEVALUATED`] keywords. For those, it expands the
+    /// applicators, even if no value will reach them.
+    fn compile(&mut self, part: &'a Value) -> Result<(), Unbounded> {
+        if has_unevaluated(part) {
+            self.visit(part, &Value::Null, 0)?;
+        }
+        children(part).try_for_each(|child| self.compile(child))
+    }
+
     fn visit(&mut self, schema: &'a Value, value: &Value, depth: usize) -> Result<(), Unbounded> {
         self.steps += 1;
         if self.steps > MAX_STEPS || depth > MAX_DEPTH {
@@ -53,9 +75,7 @@ impl<'a> Estimate<'a> {
         }
 
         // The validator finds the unevaluated parts by applying the other keywords again.
-        let repeats =
-            ["unevaluatedItems", "unevaluatedProperties"].iter().any(|key| schema.get(key).is_some());
-        for _ in 0..=u8::from(repeats) {
+        for _ in 0..=u8::from(has_unevaluated(schema)) {
             let in_place = listed(schema, &IN_PLACE).chain(mapped(schema, &IN_PLACE_MAPS));
             for inner in in_place.chain(self.target(schema)?) {
                 self.visit(inner, value, depth + 1)?;

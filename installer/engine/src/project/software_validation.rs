@@ -291,8 +291,7 @@ pub(crate) fn generated_names(
 
 /// Checks the chart's own files, and the values of all its `releases` with one compiled schema.
 fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Problem> {
-    let schema = check_package(chart).and_then(|()| Ok(chart.schema()?));
-    let schema = match schema {
+    let schema = match check_package(chart).and_then(|()| bounded_schema(chart)) {
         Ok(Some(schema)) => schema,
         Ok(None) => return Vec::new(),
         Err(error) => {
@@ -312,15 +311,25 @@ fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Prob
     problems
 }
 
+/// The chart's schema, if it compiles quickly. One with an unknown cost is left to Helm.
+fn bounded_schema(chart: &Chart) -> Result<Option<Value>, Error> {
+    let Some(schema) = chart.schema()? else { return Ok(None) };
+    Ok(is_bounded(schema_cost::check_compilation(&schema))?.then_some(schema))
+}
+
 fn violations(
     checker: &SchemaChecker<'_>,
     schema: &Value,
     values: Map<String, Value>,
 ) -> Result<Vec<Problem>, Error> {
     let values = Value::Object(values);
-    match schema_cost::check(schema, &values) {
-        Ok(()) => Ok(checker.check(&values)),
-        Err(Unbounded::UnknownReference) => Ok(Vec::new()),
+    Ok(if is_bounded(schema_cost::check(schema, &values))? { checker.check(&values) } else { Vec::new() })
+}
+
+fn is_bounded(cost: Result<(), Unbounded>) -> Result<bool, Error> {
+    match cost {
+        Ok(()) => Ok(true),
+        Err(Unbounded::UnknownReference) => Ok(false),
         Err(Unbounded::TooCostly) => {
             Err(Error::other("the chart's `values.schema.json` would take too long to check")
                 .hint("remove its circular references, and the definitions that apply each other many times"))
