@@ -137,7 +137,9 @@ impl StringFormat {
             Self::Age => {
                 ("an age", "^[1-9][0-9]{0,3}[mhd]$", "write a whole number and `m`, `h` or `d`, as in `2d`")
             }
-            Self::Percentage => ("a percentage", "^[1-9][0-9]{0,2}%$", "write a value from `1%` to `100%`"),
+            Self::Percentage => {
+                ("a percentage from 1 to 100", "^[1-9][0-9]{0,2}%$", "write a value from `1%` to `100%`")
+            }
             Self::Memory => (
                 "an amount of memory",
                 "^[1-9][0-9]{0,6}(MiB|GiB|TiB)$",

@@ -8,6 +8,7 @@ use castrum_planner::observed::Observed;
 use castrum_state::keyring::Unlock;
 use castrum_state::text::clean;
 
+use super::names::ranges;
 use super::style::comma_list;
 
 /// Lists the resources that `destroy` will delete, and the sites that could not be listed.
@@ -37,7 +38,11 @@ pub fn blocked_removals_text(removals: &BTreeSet<ResourcePath>) -> String {
     if removals.is_empty() {
         return String::new();
     }
-    format!("note: the run also deletes these, if their removal is unblocked: {}\n", comma_list(removals))
+    let paths: Vec<String> = removals.iter().map(ToString::to_string).collect();
+    format!(
+        "note: the run also deletes these, if their removal is unblocked: {}\n",
+        ranges(&paths, usize::MAX)
+    )
 }
 
 /// Explains a key rotation on `nodes` nodes, of which the `unreachable` ones will delay it.
