@@ -1,6 +1,9 @@
 //! Messages and progress for the user, from code that needs no approval.
 
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 use castrum_provider::Clock;
 use castrum_state::clock::SystemClock;
@@ -35,4 +38,43 @@ pub trait Notifier: Sync {
 /// The events of resolving and downloading. They precede the run, so they are not journaled.
 pub(crate) fn fetch_events(notifier: &dyn Notifier) -> Events {
     Events::new("fetch", Arc::new(SystemClock), notifier.listener(Activity::Fetch).into_iter().collect())
+}
+
+/// Runs `work`, which blocks this thread, and shows `text` if it has not finished after `delay`.
+pub(crate) fn note_if_slow<T>(
+    notifier: &dyn Notifier,
+    delay: Duration,
+    text: &str,
+    work: impl FnOnce() -> T,
+) -> T {
+    thread::scope(|scope| {
+        let (_running, finished) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            if finished.recv_timeout(delay) == Err(RecvTimeoutError::Timeout) {
+                notifier.note(text);
+            }
+        });
+        work()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Notifier for mpsc::Sender<String> {
+        fn note(&self, text: &str) {
+            self.send(text.to_owned()).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_slow_work_gets_a_note_and_gets_it_while_it_runs() {
+        let (notifier, notes) = mpsc::channel();
+
+        note_if_slow(&notifier, Duration::MAX, "quick", || ());
+        let shown = note_if_slow(&notifier, Duration::ZERO, "slow", || notes.recv());
+
+        assert_eq!(shown.as_deref(), Ok("slow"));
+    }
 }

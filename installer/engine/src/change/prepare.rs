@@ -78,7 +78,7 @@ pub(crate) async fn prepare<'a>(
 
     let mut preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
     let administrator_change = plan_keys(context, &mut preview, intent.goal)?;
-    let mut report = preview.plan(context.platform(), &context.document, record.as_ref())?;
+    let mut report = preview.plan(notifier, context.platform(), &context.document, record.as_ref())?;
     let mut kept_passwords = BTreeSet::new();
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;

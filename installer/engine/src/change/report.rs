@@ -1,6 +1,7 @@
 //! The plan as it is shown to the user.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use castrum_config::document::Document;
 use castrum_model::names::{ResourcePath, Timestamp};
@@ -21,7 +22,13 @@ use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
 use crate::error::Error;
+use crate::notifier::{Notifier, note_if_slow};
 use crate::project::platform::PlatformSpec;
+
+/// A forecast that takes longer gets [`SLOW_FORECAST_NOTE`].
+const SLOW_FORECAST: Duration = Duration::from_secs(5);
+const SLOW_FORECAST_NOTE: &str = "checking every batch of the rollout, which can take minutes for 1,000 nodes; \
+                                  a larger `rollout.maxUnavailable`, such as `10%`, makes fewer batches\n";
 
 /// The steps that a run would take, and whether they are safe.
 pub struct PlanReport {
@@ -107,11 +114,13 @@ impl Preview {
     /// Forecasts a run and lists unsafe changes without refusing them. `record` has the last applied settings.
     pub(crate) fn plan(
         &self,
+        notifier: &dyn Notifier,
         platform: PlatformSpec<'_>,
         document: &Document,
         record: Option<&ClusterRecord>,
     ) -> Result<PlanReport, Error> {
-        let (forecast, deployed_versions) = self.forecast_and_compare()?;
+        let (forecast, deployed_versions) =
+            note_if_slow(notifier, SLOW_FORECAST, SLOW_FORECAST_NOTE, || self.forecast_and_compare())?;
         let changes = platform.changes(record, &self.component_configs, &deployed_versions);
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());

@@ -213,7 +213,7 @@ async fn plan(
     let existing = applied.is_some().then_some(&record);
     refuse_fixed_settings(&context.blueprint, existing, &preview)?;
     preview.masters(existing)?;
-    let mut report = preview.plan(platform, &context.document, existing)?;
+    let mut report = preview.plan(frontend, platform, &context.document, existing)?;
     report.notes.extend(new_terms(context, &preview));
     report.notes.extend(masters_access(context, &preview.desired));
     report.notes.extend(newly_closed_ports(context, &preview.desired, existing));

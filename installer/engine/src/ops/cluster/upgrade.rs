@@ -135,8 +135,10 @@ pub async fn check_upgrade(
     Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
-    let mut plan =
-        PlanReport { software, ..preview.plan(context.platform(), &context.document, Some(&record))? };
+    let mut plan = PlanReport {
+        software,
+        ..preview.plan(frontend, context.platform(), &context.document, Some(&record))?
+    };
     plan.changes.retain(|change| pins.packages.contains_key(&change.component));
     plan.machines.clear();
     Ok((pins, plan))
@@ -354,7 +356,7 @@ async fn refuse_forbidden_version(
         return Ok(());
     }
     let preview = preview(context, frontend, Some(next.clone())).await?;
-    refuse_forbidden(&preview.plan(platform, &context.document, Some(record))?.changes)
+    refuse_forbidden(&preview.plan(frontend, platform, &context.document, Some(record))?.changes)
 }
 
 /// Whether the state file records no older version that nodes may still run, and no pending replacement.

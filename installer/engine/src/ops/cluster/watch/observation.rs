@@ -36,7 +36,7 @@ impl Observation {
         preview.refuse_outdated_state(&context.project)?;
 
         let nodes = watched_nodes(&preview);
-        let plan = preview.plan(context.platform(), &context.document, Some(&record))?;
+        let plan = preview.plan(frontend, context.platform(), &context.document, Some(&record))?;
         let hold = hold(&preview, &plan, &nodes, &context.blueprint.watch);
         let obstacle =
             apply_obstacle(context, &record, context.applied.as_ref().map(|applied| applied.number))?;
