@@ -13,7 +13,7 @@
 #   --pool-size SIZE  puts the pool on a tmpfs of this size
 #   --owner PID       takes the testbed down when this process exits
 #
-# A SERVER is a powered-off virtual machine on br0, written as NAME[,uefi][,inert][,two-ports][,memory=MIB][,disks=SIZE+SIZE...].
+# A SERVER is a powered-off virtual machine on br0, written as NAME[,uefi][,inert][,two-ports][,cpus=N][,memory=MIB][,disks=SIZE+SIZE...].
 # An inert server has power and a boot device, but no link to br0, so it boots nothing. See firmware.py.
 # The Nth server (1 to 99; NN is N with two digits) has:
 #
@@ -214,7 +214,7 @@ EOF
 
 # define_server NUMBER SERVER
 define_server() {
-    local number=$1 server=${2%%,*} memory=1024 sizes=8G inert='' firmware='' ports=00 option devices='' type=qemu
+    local number=$1 server=${2%%,*} cpus=1 memory=1024 sizes=8G inert='' firmware='' ports=00 option devices='' type=qemu
     # With an AMD model, the guest skips page-table isolation, which is slow under emulation.
     local cpu="<cpu mode='custom' check='none'><model>qemu64</model></cpu>"
     [[ ! $kvm ]] || type=kvm cpu="<cpu mode='host-passthrough'/>"
@@ -224,6 +224,7 @@ define_server() {
                 <nvram template='/usr/share/OVMF/OVMF_VARS_4M.fd'>$dir/servers/$server.nvram</nvram>" ;;
             inert) inert=1 memory=32 sizes=1M ;;
             two-ports) ports="00 01" ;;
+            cpus=*) cpus=${option#*=} ;;
             memory=*) memory=${option#*=} ;;
             disks=*) sizes=${option#*=} ;;
             *) fail "unknown server option \`$option\`" ;;
@@ -248,7 +249,7 @@ define_server() {
     virsh -q define /dev/stdin <<EOF
 <domain type='$type'>
   <name>$server</name><uuid>00000000-0000-4000-8000-0000000000$number</uuid>
-  <memory unit='MiB'>$memory</memory><vcpu>1</vcpu>$cpu
+  <memory unit='MiB'>$memory</memory><vcpu>$cpus</vcpu>$cpu
   <os><type arch='x86_64' machine='q35'>hvm</type>$firmware<boot dev='hd'/></os>
   <features><acpi/><apic/></features>
   <devices>

@@ -22,7 +22,10 @@ const HOST_SETTINGS: &str = "{ dns: { servers: [192.0.2.53], search: [example.or
 
 #[test]
 fn kubernetes_on_a_powered_off_server_runs_postgresql_and_enforces_limits() {
-    let Some(testbed) = Testbed::enter("--uplink --dhcp r1,memory=3072,uefi,disks=16G") else { return };
+    // On a slow host, the node's own services saturate one emulated CPU, and pods take minutes to start and stop.
+    let Some(testbed) = Testbed::enter("--uplink --dhcp r1,cpus=2,memory=3072,uefi,disks=16G") else {
+        return;
+    };
     let world = metal_project(&testbed, "kubernetes", include_str!("kubernetes.yaml"));
     assert_eq!(testbed.shell("virsh list --name"), "", "the server is already on");
 
