@@ -301,7 +301,8 @@ async fn a_shell_has_a_terminal_that_can_change_its_size() {
     let session = connect(&server).await;
     let size = TerminalSize { columns: 101, rows: 33 };
     let (input, mut output) = session.shell("xterm", size).await.unwrap();
-    input.send(Bytes::from_static(b"echo $TERM; stty size\n")).await.unwrap();
+    // One command line, because Readline reads the size and writes it back at each prompt, which can undo a resize.
+    input.send(Bytes::from_static(b"echo $TERM; stty size; read line; stty size; exit 5\n")).await.unwrap();
     let mut text = String::new();
     let mut resized = false;
     let status = loop {
@@ -313,7 +314,7 @@ async fn a_shell_has_a_terminal_that_can_change_its_size() {
         if text.contains("33 101") && !resized {
             resized = true;
             input.resize(TerminalSize { columns: 77, rows: 22 }).await.unwrap();
-            input.send(Bytes::from_static(b"stty size; exit 5\n")).await.unwrap();
+            input.send(Bytes::from_static(b"\n")).await.unwrap();
         }
     };
     assert_eq!(status, ExitStatus::Code(5));
