@@ -138,6 +138,10 @@ class Project(Traffic, Fake):
         # Octavia refuses changes while another is in progress, and Cinder while a volume is attached.
         wait_for(lambda: getattr(self.cloud, service).delete(f"{path}/{item['id']}").status_code in (202, 204, 404))
 
+    def owned(self, collection):
+        """The Neutron objects that Castrum created, without the lookalikes of `test_foreign`."""
+        return [item for item in self.list(collection) if item["description"].endswith("/" + item["name"])]
+
     def members(self):
         path = "lbaas/pools/{id}/members"
         return [(pool, member) for pool in self.list("pools") for member in self.call("load_balancer", "GET", path.format(**pool))["members"]]
@@ -247,7 +251,9 @@ class Project(Traffic, Fake):
         self.create("security_groups", name=name, description=f"castrum:{other}/here/firewall/nodes/{name}")
         bodies = {"networks": {}, "routers": {}, "security_groups": {}, "ports": {"network_id": network}}
         for collection, body in bodies.items():
-            for item in [item for item in self.list(collection) if item["description"].startswith(f"castrum:{cluster}/")][:1]:
+            originals = [item for item in self.list(collection) if item["description"].startswith(f"castrum:{cluster}/")]
+            # Neutron lists by random ID.
+            for item in sorted(originals, key=lambda item: item["name"])[:1]:
                 self.create(collection, name=item["name"] + "-clone", description=item["description"], **body)
                 # Names are not unique.
                 self.create(collection, name=item["name"], **body)
@@ -259,7 +265,7 @@ class Project(Traffic, Fake):
         wait_for(lambda: all(item["status"] not in ("BUILD", "creating") for item in self.list("servers") + self.list("volumes")))
 
     def test_block(self, cluster):
-        network = next(item for item in self.list("networks") if item["description"].endswith("/" + item["name"]))
+        network = self.owned("networks")[0]
         self.blocker = self.create("ports", name="intruder", network_id=network["id"])
         return {"name": "intruder"}
 
@@ -268,7 +274,7 @@ class Project(Traffic, Fake):
 
     def test_drift(self, cluster, what):
         if what == "rule":
-            group = next(item for item in self.list("security_groups") if item["name"].endswith("-master"))
+            group = next(item for item in self.owned("security_groups") if item["name"].endswith("-master"))
             rule = {"direction": "ingress", "protocol": "tcp", "port_range_min": 23, "port_range_max": 23, "description": "by hand"}
             self.cloud.network.create_security_group_rule(security_group_id=group["id"], **rule)
         elif what == "target":
