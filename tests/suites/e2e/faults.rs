@@ -42,6 +42,8 @@ const PARTIAL: i32 = 30;
 #[expect(clippy::redundant_closure_for_method_calls, reason = "a method path has one fixed lifetime")]
 fn faults_during_rollouts_stay_within_availability_limits() {
     let world = TestCluster::new("faults", GROUPS, "");
+    // Otherwise a canary could finish its update between two heartbeats, before a fault can hit it.
+    world.edit_stack("web/unit.service.hbs", "ExecStart=", "ExecStartPre=sleep 3\nExecStart=");
     let blueprint = fs::read_to_string(world.blueprint()).expect("a blueprint");
     let monitor = RefCell::new(None);
     let monitored = |world: &TestCluster, inject: fn(&FaultTest)| {
@@ -184,8 +186,6 @@ impl FaultTest<'_> {
     /// Cuts a master's power during its update, so that the run must power it on. Then freezes a canary
     /// during its update.
     fn power_loss_and_frozen_canary(&self) {
-        // Otherwise the canary could finish its update before it freezes.
-        self.world.edit_stack("web/unit.service.hbs", "ExecStart=", "ExecStartPre=sleep 3\nExecStart=");
         self.change_settings(2, 2);
         let (mut apply, master) = self.apply_until_published("masters-");
         self.world.cut_power(&master);
