@@ -267,8 +267,8 @@ impl FaultTest<'_> {
             read("filled"),
             read("freed")
         );
-        for name in ["full", "filled"] {
-            let expected_texts = ["`./.castrum/state.json`", "No space left on device", "free up disk space"];
+        for (name, file) in [("full", "./.castrum/inputs/"), ("filled", "./.castrum/state.json")] {
+            let expected_texts = [file, "No space left on device", "free up disk space"];
             assert!(expected_texts.iter().all(|expected| read(name).contains(expected)), "{}", read(name));
             ClusterRecord::from_text(&read(&format!("{name}.lock"))).expect("a valid lock file");
         }

@@ -173,6 +173,9 @@ impl KeyringError {
             Self::Write { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
                 "use a writable directory; key files are kept below XDG_CONFIG_HOME, or else below HOME"
             }
+            Self::Write { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
+                "free up disk space, then run the command again"
+            }
             Self::Read { path, .. } | Self::Write { path, .. } => {
                 &format!("check the permissions of {} and the free disk space", path.display())
             }
