@@ -16,7 +16,7 @@ use super::unauthorized_node::RogueNode;
 use super::{APPLY, DESTROY, concurrent_apply};
 use crate::world::{
     APPLY_TIMEOUT, RunningProcess, SMALL, TestCluster, block_on, ok_if, poll_fast_until, poll_until,
-    run_scenarios, scenario,
+    run_scenarios, scenario, shell,
 };
 
 const NODE: &str = "agents-1";
@@ -65,11 +65,9 @@ fn wrong_and_spent_tokens_are_refused(world: &TestCluster) {
 fn an_expired_token_is_refused(world: &TestCluster) {
     let mut boot = boot_config(world);
     let copy = world.dir().join("copy");
-    fs::create_dir_all(copy.join(".castrum")).expect("a directory");
+    fs::create_dir(&copy).expect("a directory");
     crate::world::write_example(&copy);
-    for file in ["cluster.yaml", "castrum.lock", ".castrum/state.json", ".castrum/keyring"] {
-        fs::copy(world.dir().join(file), copy.join(file)).expect("a copy");
-    }
+    shell(r#"cd "$1" && cp -a cluster.yaml castrum.lock .castrum "$2""#, &[world.dir(), &copy]);
     let now = unix_seconds();
     (boot.incarnation, boot.expires) = (boot.incarnation + 1, now + 1);
     let keyring = world.keyring_in(&copy);
