@@ -336,13 +336,21 @@ fn remove_buckets(dir: &Path) {
 fn destroy_cluster(dir: &Path) -> Vec<String> {
     let Some(id) = cluster_id(dir).filter(|id| !leftovers(id).is_empty()) else { return Vec::new() };
 
+    let run = |args: &[&str]| {
+        let mut command = castrum(dir, &dir.join("config"));
+        command.args(args);
+        RunningProcess::start(command, dir).wait(DESTROY_TIMEOUT)
+    };
+
     remove_buckets(dir);
     // Retries while the cluster is locked, because the `apply` of a killed test may still be running.
     poll_until(APPLY_TIMEOUT, "the cluster to be destroyed", || {
-        let mut command = castrum(dir, &dir.join("config"));
-        command.args(["destroy", "--yes"]);
-        let ran = RunningProcess::start(command, dir).wait(DESTROY_TIMEOUT);
+        let ran = run(&["destroy", "--yes"]);
         if ran.code == 10 && fs::rename(dir.join(INITIAL_BLUEPRINT), dir.join("cluster.yaml")).is_ok() {
+            return Err(ran.tail());
+        }
+        // The test has changed the cluster from another directory.
+        if ran.code == 13 && run(&["state", "recover", "--yes"]).code == 0 {
             return Err(ran.tail());
         }
         if ran.code == 12 { Err(ran.tail()) } else { Ok(()) }
