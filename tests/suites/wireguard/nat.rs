@@ -176,8 +176,13 @@ fn pod_reports_errors_only_about_its_own_packets(world: &TestCluster, sites: &Si
     let hosts = &sites.home.hosts;
     let pod = server_on(world, "home-1");
     let on_other = |line: &str| hosts.exec_in_network(2, line).expect(line);
+    // The node also gets errors about its other traffic. The forged ones have the MTU 68, and the true one quotes the port 9.
     on_other(
-        "nft 'table ip judge { chain early { type filter hook prerouting priority -500; icmp type destination-unreachable counter; }; }'",
+        "nft 'table ip judge { chain early {
+             type filter hook prerouting priority -500
+             icmp type destination-unreachable icmp mtu 68 counter
+             icmp type destination-unreachable @th,240,16 9 counter
+         }; }'",
     );
 
     let addresses = [1, 2].map(|number| hosts.address(number).to_string());
@@ -188,7 +193,8 @@ fn pod_reports_errors_only_about_its_own_packets(world: &TestCluster, sites: &Si
 
     assert_eq!(
         on_other("nft list table ip judge | grep -o 'packets [0-9]*'; nft delete table ip judge"),
-        "packets 1\n"
+        "packets 0\npackets 1\n",
+        "forged errors, and true ones"
     );
 }
 
