@@ -16,7 +16,7 @@ DEMO ?= blueprints/examples/demo.yaml
 DEMO_PROGRAMS := castrum castrum-agent castrum-kube castrum-provider-local
 LINUX_PROVIDERS := $(addprefix castrum-provider-,libvirt local metal)
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
-OIDC_VERSION := 8.8.1
+OIDC_VERSION := 9.17.0
 export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
 export CASTRUM_PROMTOOL := $(abspath $(TARGET)/promtool/promtool)
 OLD_VERSION := $(abspath $(TARGET)/castrum-0.1.0)
@@ -161,7 +161,7 @@ MDBOOK_VERSION := 0.5.2
 MDBOOK_ROOT := $(abspath $(TARGET)/mdbook-$(MDBOOK_VERSION))
 docs: export PATH := $(PATH):$(MDBOOK_ROOT)/bin
 docs: ## Build the documentation site
-	@command -v mdbook >/dev/null || cargo install mdbook --version $(MDBOOK_VERSION) --locked --root $(MDBOOK_ROOT)
+	@command -v mdbook >/dev/null || cargo install mdbook --version $(MDBOOK_VERSION) --root $(MDBOOK_ROOT)
 	docs/site/build.py $(TARGET)/docs
 	docs/site/check_links.py $(TARGET)/docs
 
@@ -241,7 +241,13 @@ setup-test:
 setup-wireguard:
 	@tests/scripts/packages.sh wireguard
 
-setup-oidc:
+# Debian's package is too old.
+NODE_VERSION := $(file <.node-version)
+setup-node:
+	@found=$$(node --print 'parseInt(process.versions.node)' 2>/dev/null); ((found >= $(NODE_VERSION))) || \
+		{ echo "error: this suite needs Node.js $(NODE_VERSION) or later, and found $${found:-none}; install it and add it to PATH" >&2; exit 1; }
+
+setup-oidc: setup-node
 	@test -e $(CASTRUM_OIDC_PREFIX)/package-lock.json || \
 		npm install --prefix $(CASTRUM_OIDC_PREFIX) --ignore-scripts --no-audit --no-fund --silent oidc-provider@$(OIDC_VERSION)
 
@@ -417,7 +423,10 @@ run-soak-aws: lint-aws
 run-soak-clouds: $(EMULATED:%=lint-%)
 	CASTRUM_ALL_POINTS=1 CASTRUM_MODULES="$(EMULATED)" $(CARGO_TEST) --test clouds -- no_orphans --test-threads 3
 
-run-azurite:
+# The emulator of Azure reads the description of its API from npm packages.
+run-provider-azure run-boot-azure run-soak-clouds bench-clouds: setup-node
+
+run-azurite: setup-node
 	$(CARGO_TEST) --test state -- --ignored
 
 FUZZ_SECONDS ?= 600
@@ -426,5 +435,5 @@ CARGO_FUZZ_ROOT := $(abspath $(TARGET)/cargo-fuzz-$(CARGO_FUZZ_VERSION))
 run-fuzz: export PATH := $(CARGO_FUZZ_ROOT)/bin:$(PATH)
 run-fuzz:
 	@tests/scripts/packages.sh fuzz
-	@test -x $(CARGO_FUZZ_ROOT)/bin/cargo-fuzz || cargo install cargo-fuzz --version $(CARGO_FUZZ_VERSION) --locked --debug --root $(CARGO_FUZZ_ROOT)
+	@test -x $(CARGO_FUZZ_ROOT)/bin/cargo-fuzz || cargo install cargo-fuzz --version $(CARGO_FUZZ_VERSION) --debug --root $(CARGO_FUZZ_ROOT)
 	tests/fuzz/run.sh $(TARGET) $(FUZZ_SECONDS)

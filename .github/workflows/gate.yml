@@ -28,10 +28,7 @@ jobs:
       - uses: actions/cache@55cc8345863c7cc4c66a329aec7e433d2d1c52a9 # v6.1.0
         with:
           key: gate-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
-          path: |
-            ~/.cache/castrum-ci/debug/.fingerprint
-            ~/.cache/castrum-ci/debug/build
-            ~/.cache/castrum-ci/debug/deps
+          path: ~/.cache/castrum-ci/debug/build
       - run: .ci/run
       - if: failure()
         uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1

@@ -10,15 +10,5 @@ if [[ $triple == *-linux-gnu && $triple != "$(rustc --print host-tuple)" ]]; the
     export "CARGO_TARGET_$(tr a-z- A-Z_ <<<"$triple")_LINKER=$compiler"
 fi
 
-if [[ ! -d $(rustc --print target-libdir --target "$triple") ]]; then
-    if command -v micromamba >/dev/null; then
-        # A release for which conda-forge has the standard libraries of all our targets.
-        version=1.94.0
-        prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/rust-$triple")
-        [[ -d $prefix ]] || micromamba create --quiet --yes --no-deps --prefix "$prefix" --channel conda-forge \
-            {rust,"rust-std-$triple","rust-std-$(rustc --print host-tuple)"}=$version
-        PATH=$prefix/bin:$PATH exec "$@" --target "$triple" --ignore-rust-version
-    fi
-    rustup target add "$triple"
-fi
+[[ -d $(rustc --print target-libdir --target "$triple") ]] || rustup target add "$triple"
 exec "$@" --target "$triple"

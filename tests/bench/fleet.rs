@@ -129,7 +129,7 @@ fn watch_distribution(dir: &Path, master: &Node, agents: &[Node], ended: impl Fn
     };
     let mut bundle = None;
     wait("the artifact was pinned", &mut || {
-        let components = read_record(dir).map(|record| record.pins.components).unwrap_or_default();
+        let components = read_record(dir).map_or_default(|record| record.pins.components);
         let payload = components.into_iter().find(|(name, _)| name.as_str() == "payload");
         bundle = payload.and_then(|(_, pin)| pin.bundle);
         bundle.is_some()

@@ -433,7 +433,7 @@ impl Table {
 
     /// Prints a process's CPU time, its peak memory and the simulator's share. A killed process misses its goals.
     fn print_usage(&mut self, label: &str, usage: &Usage, cpu_goal: f64, memory_goal: f64) {
-        let note = usage.exceeded.as_ref().map(|limit| format!(" (killed at {limit})")).unwrap_or_default();
+        let note = usage.exceeded.as_ref().map_or_default(|limit| format!(" (killed at {limit})"));
         for (label, value, unit, goal) in [
             (format!("{label}{note}"), usage.cpu, "CPU-s", cpu_goal),
             ("  peak memory".to_owned(), usage.megabytes, "MB", memory_goal),
@@ -448,8 +448,7 @@ impl Table {
 
     /// Prints the cost of Terraform's command, and the ratio of its CPU time to Castrum's, which must be at least `goal`.
     fn print_comparison(&mut self, terraform: &Usage, castrum: &Usage, goal: f64) {
-        let note =
-            terraform.exceeded.as_ref().map(|limit| format!(" (killed at {limit})")).unwrap_or_default();
+        let note = terraform.exceeded.as_ref().map_or_default(|limit| format!(" (killed at {limit})"));
         self.print_row(
             &format!("  Terraform, as many resources{note}"),
             terraform.cpu,

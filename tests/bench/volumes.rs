@@ -90,7 +90,7 @@ fn measure(castrum: &Path, dir: &Path) -> Outcome<MoveCost> {
             "/data/times",
         ])?;
         let times: Vec<f64> = times.lines().map(str::parse).collect::<Result<_, _>>()?;
-        Ok(times.chunks_exact(2).map(|pair| pair[1] - pair[0]).collect())
+        Ok(times.as_chunks::<2>().0.iter().map(|pair| pair[1] - pair[0]).collect())
     };
     let downtime = last_downtimes()?.into_iter().reduce(f64::max).ok_or("the pod never stopped")?;
 

@@ -60,13 +60,6 @@ fn tests_dir() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Cargo's target directory, derived from the path of the running program.
-fn target_dir() -> PathBuf {
-    let program = std::env::current_exe().expect("the path of this program");
-    let profile = program.ancestors().find(|dir| dir.ends_with("debug") || dir.ends_with("release"));
-    profile.and_then(Path::parent).expect("this program is inside Cargo's target directory").to_owned()
-}
-
 /// Switches an example blueprint to the example stack, so that `apply` does not download Kubernetes.
 pub fn with_example_stack(example: &str) -> String {
     let default = "stack: { name: kubernetes }";

@@ -165,12 +165,7 @@ impl Cluster {
             architectures: Architecture::ALL.into(),
             user_data: true,
             power: true,
-            zones: self
-                .blueprint
-                .sites
-                .get(&site())
-                .map(|site| site.common_settings().zones)
-                .unwrap_or_default(),
+            zones: self.blueprint.sites.get(&site()).map_or_default(|site| site.common_settings().zones),
             ..Capabilities::default()
         };
         change(&mut capabilities);

@@ -60,8 +60,7 @@ impl PlanFixture {
             .observed
             .nodes
             .get(&name(node))
-            .map(|observed_node| observed_node.enabled.clone())
-            .unwrap_or_default();
+            .map_or_default(|observed_node| observed_node.enabled.clone());
         let published = self.plan().steps.into_iter().find_map(|step| match step.action {
             Action::Publish { manifest, .. } if manifest.node.as_str() == node => Some(manifest),
             _ => None,
@@ -82,7 +81,7 @@ impl PlanFixture {
     /// Describes what `subject` waits for. Empty if the subject is not blocked.
     pub fn waits_for(&self, subject: &str) -> String {
         let blocked = self.plan().blocked.into_iter().find(|blocked| blocked.subject.to_string() == subject);
-        blocked.map(|blocked| blocked.waits_for.to_string()).unwrap_or_default()
+        blocked.map_or_default(|blocked| blocked.waits_for.to_string())
     }
 
     /// The names of the desired nodes.

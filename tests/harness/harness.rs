@@ -238,7 +238,7 @@ impl MemoryProject {
     }
 
     fn now(&self) -> Timestamp {
-        self.clock.get().map(|clock| clock.now()).unwrap_or_default()
+        self.clock.get().map_or_default(|clock| clock.now())
     }
 
     /// The current state file.

@@ -112,7 +112,7 @@ impl Keyring {
 
     /// Locks the state, after adding the nodes that joined since the last call.
     fn state(&self) -> MutexGuard<'_, KeyringState> {
-        let joined = self.world.get().map(|world| world.joined_nodes()).unwrap_or_default();
+        let joined = self.world.get().map_or_default(|world| world.joined_nodes());
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         for (node, (machine, at)) in joined {
             if state.machines.get(&node) != Some(&machine) {

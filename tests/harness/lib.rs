@@ -26,9 +26,14 @@ pub fn print_uncaptured(text: impl std::fmt::Display) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
+/// Cargo's target directory.
+fn target_dir() -> PathBuf {
+    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
+    // A relative path starts at the workspace, where `make` runs.
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("").join(target.unwrap_or_else(|| "target".into()))
+}
+
 /// The path of a binary built by `make build`.
 pub fn binary_path(name: &str) -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
-    let target = target.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"));
-    target.join("dist").join(name)
+    target_dir().join("dist").join(name)
 }

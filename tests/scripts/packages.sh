@@ -15,7 +15,7 @@ find_missing() {
     while read -r kind package _; do
         [[ $kind == \#* || -z ${package:-} || $kinds != *" $kind "* ]] && continue
         [[ $(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null) == installed ]] && continue
-        # Another package may provide it, as the `nodejs` of NodeSource does for `npm`.
+        # Another package may provide it, as a vendor's build does.
         [[ $(dpkg-query -W -f '${db:Status-Status}:, ${Provides},\n' | grep -c "^installed:.*, ${package}[ ,]") -gt 0 ]] || missing+=("$package")
     done < "$here/../../packages.txt"
 }

@@ -1,5 +1,5 @@
 name: Set up the runner
-description: Installs the oldest supported Rust, downloads the locked crates, and frees disk space.
+description: Installs Rust and Node.js, downloads the locked crates, and frees disk space.
 
 runs:
   using: composite
@@ -17,6 +17,9 @@ runs:
         CARGO_HOME=${CARGO_HOME:-$HOME/.cargo}
         CARGO_INCREMENTAL=0
         END
+
+    - uses: actions/setup-node@8fccf151e3ba8038c300f83b40c8fd1e94f9c5ce # v7.2.0
+      with: { node-version-file: .node-version }
 
     - name: Download the locked crates
       shell: bash

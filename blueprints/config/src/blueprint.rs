@@ -71,8 +71,7 @@ pub struct Blueprint {
 impl Blueprint {
     /// Returns the zones of a site: first those in the site's settings, then those that only its groups list.
     pub fn zones(&self, site: &SiteName) -> Vec<String> {
-        let listed =
-            self.sites.get(site).map(|declared| declared.common_settings().zones).unwrap_or_default();
+        let listed = self.sites.get(site).map_or_default(|declared| declared.common_settings().zones);
         let groups = self.groups.values().filter(|group| group.site == *site);
         let group_zones = groups.flat_map(|group| group.zones.iter().map(String::as_str));
         let mut zones: Vec<String> = Vec::new();
@@ -98,8 +97,7 @@ impl Blueprint {
         self.groups
             .values()
             .find(|group| group.role == Role::Master)
-            .map(|group| group.architecture)
-            .unwrap_or_default()
+            .map_or_default(|group| group.architecture)
     }
 
     /// The kinds of the declared nodes, for each CPU architecture other than that of the masters.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::Timestamp;
 use castrum_model::settings::Settings;
-use chrono::DateTime;
 use croner::Cron;
+use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -44,9 +44,9 @@ pub struct MaintenanceWindow {
 impl MaintenanceWindow {
     /// When the window opened; `None` if it is closed at `now`.
     pub fn opened_at(&self, now: Timestamp) -> Option<Timestamp> {
-        let time = DateTime::from_timestamp_secs((now.0 / 1000).try_into().ok()?)?;
+        let time = Offset::UTC.to_datetime(jiff::Timestamp::from_second((now.0 / 1000).cast_signed()).ok()?);
         let opened = self.schedule.parse::<Cron>().ok()?.find_previous_occurrence(&time, true).ok()?;
-        let opened = Timestamp(opened.timestamp_millis().try_into().ok()?);
+        let opened = Timestamp(Offset::UTC.to_timestamp(opened).ok()?.as_millisecond().try_into().ok()?);
         (now.since(opened) < u64::from(self.duration_seconds) * 1000).then_some(opened)
     }
 }

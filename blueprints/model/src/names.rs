@@ -132,23 +132,28 @@ name!(
 );
 name!(
     /// The name of a cluster, as its blueprint gives it.
-    ClusterName, "cluster name"
+    ClusterName,
+    "cluster name"
 );
 name!(
     /// The name of a site: a location in which a provider runs machines.
-    SiteName, "site name"
+    SiteName,
+    "site name"
 );
 name!(
     /// The name of a group of nodes declared together.
-    GroupName, "group name"
+    GroupName,
+    "group name"
 );
 name!(
     /// The name of one node: its group and its number, as in `masters-1`.
-    NodeName, "node name"
+    NodeName,
+    "node name"
 );
 name!(
     /// The name of one component of a stack.
-    ComponentName, "component name"
+    ComponentName,
+    "component name"
 );
 
 impl NodeName {
@@ -160,7 +165,10 @@ impl NodeName {
 
 name!(
     /// The identity of a cluster: 12 random hexadecimal digits, generated once and pinned in `castrum.lock`.
-    ClusterId, "cluster id", is_cluster_id, "12 hexadecimal digits in lower case"
+    ClusterId,
+    "cluster id",
+    is_cluster_id,
+    "12 hexadecimal digits in lower case"
 );
 
 impl ClusterId {
@@ -192,7 +200,7 @@ impl Digest {
     /// Wraps the 32 raw bytes of a digest that was computed elsewhere.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         let mut digits = [0; 64];
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
+        for (pair, byte) in digits.as_chunks_mut::<2>().0.iter_mut().zip(bytes) {
             pair.copy_from_slice(&hex_pair(byte));
         }
         Self(Arc::new(digits))

@@ -108,19 +108,27 @@ macro_rules! hex_bytes {
 
 hex_bytes!(
     /// An HMAC that proves that a holder of the token created a [`JoinStatement`]. Not a secret.
-    JoinProof, 32, "join proof"
+    JoinProof,
+    32,
+    "join proof"
 );
 hex_bytes!(
     /// Random bytes that make each statement unique.
-    Nonce, 32, "nonce"
+    Nonce,
+    32,
+    "nonce"
 );
 hex_bytes!(
     /// An Ed25519 signature (RFC 8032) over a [`signing_input`].
-    Signature, 64, "signature"
+    Signature,
+    64,
+    "signature"
 );
 hex_bytes!(
     /// The public half of the cluster's Ed25519 signing key.
-    VerifyingKey, 32, "verifying key"
+    VerifyingKey,
+    32,
+    "verifying key"
 );
 
 /// The values that a join token is bound to.
@@ -324,7 +332,12 @@ fn unhex_all(text: &str) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(2) {
         return None;
     }
-    text.as_bytes().chunks_exact(2).map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?)).collect()
+    text.as_bytes()
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
+        .collect()
 }
 
 mod hex_text {

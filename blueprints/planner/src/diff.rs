@@ -98,7 +98,7 @@ pub fn compare(old: &Fields, new: &Fields, is_sensitive: impl Fn(&str, &Value) -
             continue;
         }
 
-        let [mut from, mut to] = values.map(|value| value.map(parts).unwrap_or_default());
+        let [mut from, mut to] = values.map(|value| value.map_or_default(parts));
         if from == to {
             // Only the type or a line ending differs.
             [from, to] = values.map(|value| value.map(Value::to_string).into_iter().collect());

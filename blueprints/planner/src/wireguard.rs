@@ -136,7 +136,7 @@ fn wanted_nodes(
 
     // A node keeps its entry while it is off, and while it hands over its volumes.
     let with_access: BTreeSet<_> = desired.machines_with_access(observed).into_iter().collect();
-    let mut nodes = desired.state.wireguard().map(|list| list.nodes.clone()).unwrap_or_default();
+    let mut nodes = desired.state.wireguard().map_or_default(|list| list.nodes.clone());
     nodes.retain(|name, listed| {
         let machine = ResourcePath::machine(&listed.site, name);
         let stays = desired.nodes.contains_key(name) && !desired.state.is_replaced(name);

@@ -58,7 +58,7 @@ pub fn remove_leftovers(path: &Path) -> io::Result<()> {
 
 /// The directory that contains `path`; `.` for a bare file name.
 pub fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    path.parent().filter(|parent| !parent.is_empty()).unwrap_or(Path::new("."))
 }
 
 fn temp_prefix(path: &Path) -> OsString {

@@ -97,12 +97,12 @@ pub(crate) mod tests {
         put(0x3a, &64_u16.to_le_bytes());
         put(0x3c, &2_u16.to_le_bytes());
         put(0x3e, &1_u16.to_le_bytes());
-        put(64 + 4, &SHT_GNU_VERNEED.to_le_bytes());
+        put(64 + 4, &SHT_GNU_VERNEED.0.to_le_bytes());
         put(64 + 0x20, &32_u64.to_le_bytes());
         put(64 + 0x18, &need.to_le_bytes());
         put(64 + 0x28, &1_u32.to_le_bytes());
         put(64 + 0x2c, &1_u32.to_le_bytes());
-        put(128 + 4, &SHT_STRTAB.to_le_bytes());
+        put(128 + 4, &SHT_STRTAB.0.to_le_bytes());
         put(128 + 0x18, &strings.to_le_bytes());
         put(128 + 0x20, &32_u64.to_le_bytes());
         let mut entry = [0_u8; 32];

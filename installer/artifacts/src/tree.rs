@@ -142,7 +142,7 @@ impl Tree {
         self.parents.insert(paths::parent(&path).to_owned());
         let library_dirs = Architecture::ALL.map(Architecture::library_dir);
         if let Some((dir, name)) = path.rsplit_once('/')
-            && library_dirs.contains(&dir.strip_prefix("usr/").unwrap_or(dir))
+            && library_dirs.contains(&dir.trim_prefix("usr/"))
         {
             self.libraries.insert(name.to_owned(), node.clone());
         }

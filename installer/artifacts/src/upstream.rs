@@ -106,7 +106,7 @@ impl UpstreamClient {
         let path = staging.path().join("download");
         Box::pin(self.0.download(url, &path)).await?;
         let bytes = std::fs::read(&path).map_err(ArtifactError::file("read", &path))?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(String::from_utf8_lossy_owned(bytes))
     }
 }
 

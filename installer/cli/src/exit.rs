@@ -66,8 +66,7 @@ fn error_text(error: &Error) -> String {
     lines.extend(error.causes.iter().map(|cause| format!("  caused by: {cause}\n")));
     // Print each hint once, even if several causes have the same one.
     lines.extend(error.hints.iter().unique().map(|hint| format!("hint: {hint}\n")));
-    error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default()
-        + &clean_lines(&lines.concat())
+    error.findings.as_ref().map_or_default(|findings| findings.render()) + &clean_lines(&lines.concat())
 }
 
 fn error_json(error: &Error, code: u8) -> Value {

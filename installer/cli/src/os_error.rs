@@ -12,9 +12,8 @@ const OPENING: &str = " (os error ";
 pub fn without_codes(text: &str) -> String {
     let mut parts = text.split(OPENING);
     let first = parts.next().unwrap_or_default();
-    let others = parts
-        .map(|part| part.trim_start_matches(char::is_numeric))
-        .map(|part| part.strip_prefix(')').unwrap_or(part));
+    let others =
+        parts.map(|part| part.trim_start_matches(char::is_numeric)).map(|part| part.trim_prefix(')'));
     std::iter::once(first).chain(others).collect()
 }
 

@@ -6,6 +6,7 @@
 #[expect(dead_code, unused_imports, reason = "the tests of the API itself need the rest")]
 mod world;
 
+use std::assert_matches;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -101,12 +102,12 @@ async fn client_approves_a_join_request() {
 async fn master_connection_errors_are_classified() {
     let world = TestCluster::new(3);
     let refused = client(&world, 1).self_status().await.unwrap_err();
-    assert!(matches!(refused, MasterApiError::Unreachable { .. }), "{refused:?}");
+    assert_matches!(refused, MasterApiError::Unreachable { .. });
 
     let _master = world.master(1).await;
     let node = client_as(&world, 1, &[&node_dns(&"agents-7".parse().unwrap()), &role_dns(Role::Agent)]);
     let error = node.watch(0).await.unwrap_err();
-    assert!(matches!(error, MasterApiError::Refused { status: 403, .. }), "{error:?}");
+    assert_matches!(error, MasterApiError::Refused { status: 403, .. });
 
     let theirs = TestCluster::new(1);
     let at = SocketAddr::new(world.address(1), world.port);
@@ -148,7 +149,7 @@ async fn frozen_master_times_out_as_unreachable() {
     let client = MasterClient::new("masters-1".parse().unwrap(), Arc::new(Frozen), tls(&world, &[CLI_DNS]))
         .with_connect_timeout(Duration::from_millis(200));
     let error = with_deadline("an end", client.watch(0)).await.unwrap_err();
-    assert!(matches!(error, MasterApiError::TimedOut { .. }), "{error:?}");
+    assert_matches!(error, MasterApiError::TimedOut { .. });
 }
 
 /// A connection through a relay that copies bytes, like an SSH channel.

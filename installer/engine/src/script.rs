@@ -127,7 +127,7 @@ impl ScriptRunner<'_> {
         while let Some(bytes) = output.next().await? {
             stdout.extend_from_slice(&bytes);
         }
-        Ok(String::from_utf8_lossy(&stdout).into_owned())
+        Ok(String::from_utf8_lossy_owned(stdout))
     }
 
     fn session_error(&self, source: SshError) -> ScriptError {

@@ -307,7 +307,7 @@ fn invalid(chart: &str, cause: &str) -> Error {
 }
 
 fn relative(path: &Path, root: &Path) -> String {
-    path.strip_prefix(root).unwrap_or(path).to_string_lossy().into_owned()
+    path.trim_prefix(root).to_string_lossy().into_owned()
 }
 
 pub(crate) fn read_file_or_directory(path: &Path) -> io::Result<Files> {
@@ -370,7 +370,7 @@ fn read_tar(tar: impl io::Read) -> io::Result<Files> {
 
 fn below_top_directory(path: &Path) -> Option<String> {
     let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
-    Some(path.to_str()?.split_once('/')?.1.trim_start_matches('/').to_owned()).filter(|_| is_plain)
+    is_plain.then_some(path.to_str()?.split_once('/')?.1.trim_start_matches('/').to_owned())
 }
 
 fn check_size(bytes: u64) -> io::Result<()> {

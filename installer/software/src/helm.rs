@@ -165,7 +165,7 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
         let mut bytes = Vec::new();
         file.rewind()?;
         file.read_to_end(&mut bytes)?;
-        Ok((status, String::from_utf8_lossy(&bytes).into_owned()))
+        Ok((status, String::from_utf8_lossy_owned(bytes)))
     };
     let (status, output) = run.await.map_err(cannot_run)?;
     if status.success() {

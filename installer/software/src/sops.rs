@@ -179,7 +179,7 @@ fn decrypted_text(name: &str, text: &str, mac: Mac) -> Result<String, Error> {
             .hint("the file is encrypted with SOPS; install `sops` in a directory of your PATH")
     })?;
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        return Ok(String::from_utf8_lossy_owned(output.stdout));
     }
 
     // SOPS quotes a value that should be encrypted but is not. It may have several lines.

@@ -32,6 +32,8 @@ mod testing;
 use std::time::UNIX_EPOCH;
 
 use castrum_model::names::{Digest, Timestamp};
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
 
 pub use error::{Error, Result};
 pub use keys::Keys;
@@ -53,8 +55,14 @@ fn is_future(time: Timestamp, now: Timestamp) -> bool {
     time.since(now) > 5 * MINUTE_MILLIS
 }
 
-fn utc(time: Timestamp) -> chrono::DateTime<chrono::Utc> {
-    chrono::DateTime::from_timestamp((time.0 / 1000).cast_signed(), 0).unwrap_or_default()
+/// The date and time in UTC, to the second.
+fn utc(time: Timestamp) -> DateTime {
+    Offset::UTC.to_datetime(jiff::Timestamp::from_second((time.0 / 1000).cast_signed()).unwrap_or_default())
+}
+
+/// The inverse of [`utc`]; `None` before 1970.
+fn from_utc(time: DateTime) -> Option<Timestamp> {
+    Some(Timestamp(Offset::UTC.to_timestamp(time).ok()?.as_millisecond().try_into().ok()?))
 }
 
 /// Uses `ring`, which is several times faster than [`Digest::of`] on processors without SHA instructions.

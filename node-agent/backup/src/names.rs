@@ -2,16 +2,16 @@
 
 use castrum_model::backup::BackupSubject;
 use castrum_model::names::{ClusterId, Timestamp};
-use chrono::NaiveDateTime;
+use jiff::civil::DateTime;
 
-use crate::{sha256, utc};
+use crate::{from_utc, sha256, utc};
 
 const MAX_STEM_CHARS: usize = 70;
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// Returns a name such as `etcd-20261126T233012Z`. It may be taken; see [`crate::Store::unused_name`].
 pub fn backup_name(subject: &BackupSubject, at: Timestamp) -> String {
-    format!("{}-{}", stem(subject), utc(at).format(TIME_FORMAT))
+    format!("{}-{}", stem(subject), utc(at).strftime(TIME_FORMAT))
 }
 
 /// Claims of one name share a stem. An ambiguous or shortened stem gets a digest, so that it stays distinct.
@@ -29,8 +29,8 @@ pub(crate) fn stem(subject: &BackupSubject) -> String {
 /// Splits a backup's name into its stem and its time.
 pub(crate) fn parse(name: &str) -> Option<(&str, Timestamp)> {
     let (stem, time) = name.rsplit_once('-')?;
-    let millis = NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?.and_utc().timestamp_millis();
-    is_plain(name).then_some((stem, Timestamp(u64::try_from(millis).ok()?)))
+    let time = from_utc(DateTime::strptime(TIME_FORMAT, time).ok()?)?;
+    is_plain(name).then_some((stem, time))
 }
 
 pub(crate) fn is_plain(text: &str) -> bool {

@@ -9,7 +9,7 @@ use castrum_model::names::Timestamp;
 use croner::Cron;
 
 use crate::listing::is_regular;
-use crate::{Error, Listing, MINUTE_MILLIS, Result, is_future, utc};
+use crate::{Error, Listing, MINUTE_MILLIS, Result, from_utc, is_future, utc};
 
 pub use retention::{expired, prunable};
 
@@ -142,6 +142,5 @@ fn due_for_test<'a>(backups: &[&'a Backup], tick: Timestamp, now: Timestamp) -> 
 
 /// The last time up to `now` that the schedule names, or 0 if there is none.
 fn last_tick(schedule: &Cron, now: Timestamp) -> Timestamp {
-    let millis = schedule.find_previous_occurrence(&utc(now), true).map_or(0, |tick| tick.timestamp_millis());
-    Timestamp(u64::try_from(millis).unwrap_or_default())
+    schedule.find_previous_occurrence(&utc(now), true).ok().and_then(from_utc).unwrap_or(Timestamp(0))
 }

@@ -96,7 +96,7 @@ impl Crashes {
 
     /// The last journal lines of the component's unit; empty unless it has crashed or stays unhealthy.
     pub(crate) fn log(&self, name: &ComponentName) -> Vec<String> {
-        self.units.get(name).map(|history| history.log.clone()).unwrap_or_default()
+        self.units.get(name).map_or_default(|history| history.log.clone())
     }
 }
 

@@ -90,7 +90,7 @@ impl ActionExecutor {
     pub async fn measure(&self, manifest: &Manifest, is_fresh: bool) -> Result<Measurements, ActionError> {
         let Context { cluster, listeners, .. } = &*self.context;
         let requirements =
-            manifest.preflight.as_ref().map(|preflight| preflight.requirements.clone()).unwrap_or_default();
+            manifest.preflight.as_ref().map_or_default(|preflight| preflight.requirements.clone());
         let paths = self.paths.clone();
         let required = requirements.clone();
         let probe_ports = listeners.open_ports();

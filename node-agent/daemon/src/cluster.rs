@@ -71,7 +71,7 @@ impl Cluster {
             // The nodes of another site are out of reach.
             Ok::<_, HttpError>(if master.is_remote { vec![master] } else { nodes })
         });
-        let mut all = self.relay.as_ref().map(Relay::nodes).unwrap_or_default();
+        let mut all = self.relay.as_ref().map_or_default(Relay::nodes);
         for response in join_all(requests).await {
             match response {
                 Ok(nodes) => all.extend(nodes),

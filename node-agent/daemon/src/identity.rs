@@ -26,9 +26,9 @@ use castrum_model::manifest::{
 use castrum_model::names::{ClusterId, Digest, NodeName, Role};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Validity, signing_input};
+use castrum_tls::provider;
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::client::Resumption;
-use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -307,10 +307,6 @@ fn client_builder(
 ) -> Result<rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert>, IdentityError> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     Ok(builder.map_err(IdentityError::Tls)?.with_root_certificates(roots))
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 fn parse_chain(kind: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {

@@ -67,7 +67,7 @@ fn describe_platform(platform: &Platform) -> Option<String> {
 fn call_shell_function(script: &str, name: &str, arguments: impl Iterator<Item = String>) -> Option<String> {
     let script = format!("{script}{name} \"$@\"");
     let output = Command::new("sh").args(["-c", &script, "sh"]).args(arguments).output().ok()?;
-    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    output.status.success().then(|| String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// Returns a port that no other test uses: below the ephemeral range, and derived from the process ID.

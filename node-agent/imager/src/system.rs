@@ -20,7 +20,7 @@ pub fn run(program: &str, args: &[&str]) -> Result<String, Error> {
         let cause = stderr.lines().last().map_or_else(|| output.status.to_string(), str::to_owned);
         return Err(Error::Failed { action, cause });
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// The `KEY=VALUE` lines that a program prints. Empty if the program fails.

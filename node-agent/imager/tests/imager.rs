@@ -38,7 +38,7 @@ fn shell(script: &str, path: &Path) -> String {
 
 /// `CARGO_BIN_EXE_castrum-imager` is not available, because `dash` runs the rustc wrapper and drops names with a hyphen.
 fn program() -> PathBuf {
-    std::env::current_exe().unwrap().parent().unwrap().with_file_name("castrum-imager")
+    PathBuf::from(env!("CARGO_TARGET_TMPDIR")).with_file_name("debug/castrum-imager")
 }
 
 fn partition_table(path: &Path) -> Value {

@@ -153,7 +153,7 @@ impl AccessRule {
             None => "move the rule into a Middleware or the application and remove the annotation",
         };
 
-        let place = service.map(|name| format!(" of the Service {name}")).unwrap_or_default();
+        let place = service.map_or_default(|name| format!(" of the Service {name}"));
         format!(
             "the annotation {}{place} may restrict access, and the built-in ingress cannot enforce it: \
              {advice}, or use another ingress class",

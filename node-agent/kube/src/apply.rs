@@ -70,7 +70,7 @@ impl Object {
 
 impl std::fmt::Display for Object {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let namespace = self.body.namespace().map(|namespace| namespace + "/").unwrap_or_default();
+        let namespace = self.body.namespace().map_or_default(|namespace| namespace + "/");
         write!(f, "{} {namespace}{}", self.kind.kind, self.body.name_any())
     }
 }

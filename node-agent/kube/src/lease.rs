@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use k8s_openapi::jiff;
 use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -190,7 +191,6 @@ async fn send<T>(lease_duration: Duration, request: impl Future<Output = kube::R
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use kube::client::Body;
 
@@ -206,7 +206,7 @@ mod tests {
     async fn term_length(stored_duration: u64, next_duration: u64, latency: u64) -> Option<u64> {
         let api = tower::service_fn(move |request: http::Request<Body>| async move {
             sleep(Duration::from_secs(latency)).await;
-            Ok::<_, Infallible>(http::Response::new(request.into_body()))
+            Ok::<_, !>(http::Response::new(request.into_body()))
         });
         let client = Client::new(api, SYSTEM_NAMESPACE);
         let duration = || Duration::from_secs(next_duration);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use castrum_kube_api::logs::LogQuery;
 use castrum_model::names::NodeName;
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 use tokio::io::{AsyncReadExt as _, BufReader};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};

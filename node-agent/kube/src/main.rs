@@ -159,7 +159,7 @@ async fn main() -> ExitCode {
     // The journal adds the time. Libraries log errors that the controllers also report.
     let log = tracing_subscriber::fmt().with_env_filter("castrum_kube=info").with_writer(std::io::stderr);
     log.without_time().with_ansi(false).with_target(false).init();
-    tls::install_crypto_provider();
+    castrum_tls::install_provider();
 
     match Box::pin(run(Role::parse())).await {
         Ok(()) => ExitCode::SUCCESS,

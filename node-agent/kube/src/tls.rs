@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use castrum_tls::provider;
 use reqwest::ClientBuilder;
 use reqwest::redirect::Policy;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{ClientCertVerifierBuilder, NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -44,18 +45,22 @@ impl TlsFiles {
 
     /// Accepts only clients that have a certificate from one of the CAs.
     pub fn acceptor(&self) -> Result<TlsAcceptor> {
-        self.acceptor_with(WebPkiClientVerifier::builder(self.authorities()?.into()).build()?)
+        self.acceptor_with(self.client_verifier()?.build()?)
     }
 
     /// Also accepts clients without a certificate, which the server must authenticate in another way.
     pub fn acceptor_with_optional_certificate(&self) -> Result<TlsAcceptor> {
-        let verifier = WebPkiClientVerifier::builder(self.authorities()?.into()).allow_unauthenticated();
-        self.acceptor_with(verifier.build()?)
+        self.acceptor_with(self.client_verifier()?.allow_unauthenticated().build()?)
+    }
+
+    fn client_verifier(&self) -> Result<ClientCertVerifierBuilder> {
+        Ok(WebPkiClientVerifier::builder_with_provider(self.authorities()?.into(), provider()))
     }
 
     fn acceptor_with(&self, verifier: Arc<dyn ClientCertVerifier>) -> Result<TlsAcceptor> {
-        let mut config =
-            ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(self.identity()?);
+        let builder =
+            ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+        let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(self.identity()?);
         // A resumed session skips the verification, so a client could outlast its certificate.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         Ok(Arc::new(config).into())
@@ -80,8 +85,9 @@ impl TlsFiles {
     }
 
     fn client_config(&self) -> Result<ClientConfig> {
-        let builder = ClientConfig::builder().with_root_certificates(self.authorities()?);
-        Ok(builder.with_client_cert_resolver(self.identity()?))
+        let builder =
+            ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+        Ok(builder.with_root_certificates(self.authorities()?).with_client_cert_resolver(self.identity()?))
     }
 
     fn identity(&self) -> Result<Arc<Reloading<Arc<CertifiedKey>>>> {
@@ -92,7 +98,7 @@ impl TlsFiles {
 fn parse_identity(pem: &[u8]) -> Result<Arc<CertifiedKey>> {
     let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
     let key = PrivateKeyDer::from_pem_slice(pem)?;
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())?))
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &provider())?))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
@@ -104,11 +110,6 @@ pub fn direct_client() -> ClientBuilder {
     reqwest::Client::builder().no_proxy().tls_certs_only([]).connect_timeout(CONNECT_TIMEOUT)
 }
 
-pub fn install_crypto_provider() {
-    // An error only means that a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-}
-
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
@@ -118,7 +119,7 @@ mod tests {
 
     #[tokio::test]
     async fn handshake_uses_the_last_readable_certificate() {
-        install_crypto_provider();
+        castrum_tls::install_provider();
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("peer.pem");
         let key = KeyPair::generate().unwrap();

@@ -125,5 +125,5 @@ pub fn pem(label: &str, der: &[u8]) -> String {
 
 /// Decodes a PEM certificate to DER. Returns an empty vector for invalid input.
 pub fn pem_to_der(text: &str) -> Vec<u8> {
-    CertificateDer::from_pem_slice(text.as_bytes()).map(|der| der.to_vec()).unwrap_or_default()
+    CertificateDer::from_pem_slice(text.as_bytes()).map_or_default(|der| der.to_vec())
 }

@@ -194,7 +194,7 @@ impl Cloud for Aws {
         let bytes = BASE64_STANDARD.decode(encoded).map_err(|error| {
             Failure::invalid(format!("GetConsoleOutput returned invalid Base64: {error}"))
         })?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(String::from_utf8_lossy_owned(bytes))
     }
 
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {

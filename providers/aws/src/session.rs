@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn loader() -> Result<ConfigLoader, Failure> {
     let timeouts =
         TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT).operation_attempt_timeout(CALL_TIMEOUT);
-    Ok(aws_config::defaults(BehaviorVersion::v2026_01_12())
+    Ok(aws_config::defaults(BehaviorVersion::v2026_12_14())
         .http_client(http_client()?)
         // The engine retries, so the SDK must not.
         .retry_config(RetryConfig::disabled())

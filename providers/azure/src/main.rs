@@ -44,8 +44,7 @@ use crate::types::{CHILD, Type};
 const MAX_USER_TAGS: usize = 42;
 
 fn main() -> ExitCode {
-    // Fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    castrum_tls::install_provider();
     castrum_kit::run::<Azure>()
 }
 

@@ -114,7 +114,7 @@ impl ObjectType for Type {
                 let network: Network = properties(body)?;
                 let subnet = named(&network.subnets, CHILD);
                 Config::from([
-                    ("address range", json!(subnet.map(Subnet::ranges).unwrap_or_default())),
+                    ("address range", json!(subnet.map_or_default(Subnet::ranges))),
                     ("NAT gateway", json!(key(subnet.and_then(|subnet| subnet.nat_gateway.as_ref())))),
                 ])
             }
@@ -173,7 +173,7 @@ pub fn properties<P: DeserializeOwned>(body: &Value) -> Result<P, Failure> {
 /// The IP configuration [`CHILD`]; empty if someone has removed it.
 pub fn own_ip(configurations: Vec<Child<IpConfiguration>>) -> IpConfiguration {
     let own = configurations.into_iter().find(|child| child.name.eq_ignore_ascii_case(CHILD));
-    own.map(|child| child.properties).unwrap_or_default()
+    own.map_or_default(|child| child.properties)
 }
 
 /// The lower-case ID of an attached disk, if it is one of Castrum's volumes.
@@ -195,7 +195,7 @@ pub fn is_controller_rule(rule: &Child<SecurityRule>) -> bool {
 }
 
 fn key(reference: Option<&Reference>) -> String {
-    reference.map(Reference::key).unwrap_or_default()
+    reference.map_or_default(Reference::key)
 }
 
 fn keys(references: &[Reference]) -> BTreeSet<String> {

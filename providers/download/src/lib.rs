@@ -42,7 +42,7 @@ impl From<reqwest::Error> for Error {
     fn from(error: reqwest::Error) -> Self {
         let error = error.without_url();
         let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-        let cause = causes.last().map(ToString::to_string).unwrap_or_default();
+        let cause = causes.last().map_or_default(ToString::to_string);
         Self::Request { cause, is_transient: !error.is_builder() }
     }
 }
@@ -94,7 +94,7 @@ impl Client {
 }
 
 fn build_client() -> reqwest::Result<reqwest::Client> {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    castrum_tls::install_provider();
     let builder = reqwest::Client::builder().user_agent(concat!("castrum/", env!("CARGO_PKG_VERSION")));
     builder.connect_timeout(CONNECT_TIMEOUT).read_timeout(IDLE_TIMEOUT).build()
 }

@@ -12,7 +12,6 @@ mod preflight;
 mod types;
 
 fn main() -> std::process::ExitCode {
-    // This fails only if a default is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    castrum_tls::install_provider();
     castrum_kit::run::<cloud::Gcp>()
 }

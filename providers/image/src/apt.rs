@@ -152,7 +152,7 @@ fn parse_target(stanza: &str) -> Index {
 
 fn line(index: Index, declared: impl Fn(&str) -> Option<String>) -> String {
     let keyring = index.signed_by.or_else(|| declared(&index.entry)).filter(|path| path.starts_with('/'));
-    let options = keyring.map(|path| format!("[signed-by={path}] ")).unwrap_or_default();
+    let options = keyring.map_or_default(|path| format!("[signed-by={path}] "));
     format!("deb {options}{} {} {}", index.repo, index.suite, index.component)
 }
 

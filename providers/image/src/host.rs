@@ -40,7 +40,7 @@ pub fn run(command: &mut Command, input: &str) -> Result<String, Failure> {
     }
     let output = child.wait_with_output().map_err(spawn_error)?;
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        return Ok(String::from_utf8_lossy_owned(output.stdout));
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     let lines: Vec<&str> = stderr.lines().filter(|line| !line.trim().is_empty()).collect();

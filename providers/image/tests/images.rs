@@ -82,8 +82,7 @@ impl Server {
 fn read_offset(stream: &TcpStream) -> usize {
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-    let offset =
-        head.iter().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
+    let offset = head.iter().find_map(|line| line.strip_circumfix("range: bytes=", '-')?.parse().ok());
     offset.unwrap_or_default()
 }
 

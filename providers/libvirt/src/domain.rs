@@ -188,7 +188,7 @@ impl Definition<'_> {
                </devices>
              </domain>",
             name = escape(owner.object_name(path)),
-            uuid = self.uuid.map(|uuid| format!("<uuid>{uuid}</uuid>")).unwrap_or_default(),
+            uuid = self.uuid.map_or_default(|uuid| format!("<uuid>{uuid}</uuid>")),
             metadata = self.record.to_metadata(),
             memory = self.spec.size.memory_mib,
             cpus = self.spec.size.cpus,

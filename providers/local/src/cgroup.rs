@@ -65,7 +65,7 @@ impl Cgroup {
     }
 
     pub(crate) fn contains(&self, process: Process) -> bool {
-        let ours = self.dir.strip_prefix(&self.mount).unwrap_or(&self.dir);
+        let ours = self.dir.trim_prefix(&self.mount);
         let text = read(Path::new(&format!("/proc/{}/cgroup", process.pid)));
         let theirs = text.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
         Path::new(theirs).starts_with(ours)

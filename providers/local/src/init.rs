@@ -138,7 +138,7 @@ fn inner() -> Result<(), String> {
     Err(reason)
 }
 
-fn become_node(spec: &NodeSpec) -> Result<std::convert::Infallible, String> {
+fn become_node(spec: &NodeSpec) -> Result<!, String> {
     step("set the host name", rustix::system::sethostname(spec.hostname.as_bytes()))?;
 
     // Use a mount namespace separate from the outer stage's: `pivot_root` affects every process in it.

@@ -221,7 +221,7 @@ fn create_disk(
         create_dirs(&dir, subdir)?;
     }
     for (source, _) in disks {
-        create_dirs(&dir, source.strip_prefix(&dir).unwrap_or(&source))?;
+        create_dirs(&dir, source.trim_prefix(&dir))?;
     }
 
     seed::write(&dir.join("upper"), spec.node.as_str(), details, user_data)?;
@@ -267,7 +267,7 @@ fn node_spec(store: &Store, record: &Record, details: &MachineDetails, cgroup: &
     let mut binds = vec![(dir.join("data"), PathBuf::from(DATA))];
     binds.extend(disk_dirs(&dir, spec)?);
     for (source, _) in &binds {
-        create_dirs(&dir, source.strip_prefix(&dir).unwrap_or(source))?;
+        create_dirs(&dir, source.trim_prefix(&dir))?;
     }
     Ok(NodeSpec {
         hostname: spec.node.to_string(),

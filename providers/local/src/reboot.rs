@@ -3,7 +3,6 @@
 //! In a PID namespace, a reboot ends PID 1 with `SIGHUP`, and a shutdown with `SIGINT` (reboot(2)). Only the parent of PID 1
 //! can tell them apart, so one small process outside the node adopts it.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -28,7 +27,7 @@ pub(crate) struct WatchedMachine {
 }
 
 /// Starts the outer stage on this process's pipes, and continues as [`watch`] without any descriptor of the provider.
-pub(crate) fn adopt(machine: &str) -> io::Result<Infallible> {
+pub(crate) fn adopt(machine: &str) -> io::Result<!> {
     sys::set_cloexec_on_all_descriptors()?;
     setsid()?;
     set_child_subreaper(Some(getpid()))?;

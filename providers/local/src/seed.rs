@@ -35,7 +35,7 @@ fn hosts(host: &str, details: &MachineDetails) -> String {
 /// The node's cloud-init network config. It matches by MAC, because the networkd renderer ignores a match by
 /// name. Without a gateway, connections to other networks fail immediately.
 fn network_config(details: &MachineDetails) -> String {
-    let gateway = details.gateway.map(|address| format!("    gateway4: {address}\n")).unwrap_or_default();
+    let gateway = details.gateway.map_or_default(|address| format!("    gateway4: {address}\n"));
     format!(
         "version: 2\nethernets:\n  eth0:\n    match: {{macaddress: \"{}\"}}\n    set-name: eth0\n    accept-ra: false\n    \
          addresses: [{}/{}]\n{gateway}",

@@ -295,7 +295,7 @@ impl Bmc {
             && let Some(proxy) = proxy_for(&self.url)
         {
             let advice = format!("to bypass the proxy {proxy}, add `{}` to `NO_PROXY`", host(&self.url));
-            cause.hint = Some(cause.hint.map(|hint| hint + "; ").unwrap_or_default() + &advice);
+            cause.hint = Some(cause.hint.map_or_default(|hint| hint + "; ") + &advice);
         }
         let message = format!(
             "host `{}`: failed to {operation} through the BMC at {}: {cause}",

@@ -117,7 +117,7 @@ impl BootServer {
         let clients = self.registry.lock();
         let mut entries = String::new();
         for client in clients.by_token.values().filter(|client| client.pxe) {
-            let lease = client.lease.map(|address| format!(",{address}")).unwrap_or_default();
+            let lease = client.lease.map_or_default(|address| format!(",{address}"));
             let _ = writeln!(entries, "{}{lease}", client.mac);
         }
         self.dnsmasq.get().map_or(Ok(()), |dnsmasq| dnsmasq.set_hosts(&entries))

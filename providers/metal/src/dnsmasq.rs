@@ -57,7 +57,7 @@ impl Dnsmasq {
         let dnsmasq = Self { child, hosts_file };
 
         let mut lines = BufReader::new(log).split(b'\n').map_while(Result::ok);
-        let mut next_line = move || lines.next().map(|line| String::from_utf8_lossy(&line).into_owned());
+        let mut next_line = move || lines.next().map(String::from_utf8_lossy_owned);
         let mut cause = "it exited without a message".to_owned();
         loop {
             match next_line() {

@@ -52,7 +52,7 @@ pub fn user_data_digest(user_data: Option<&UserData>) -> Option<Digest> {
 
 /// Rewrites a failure so that it starts with the host and the stage.
 pub fn at_stage(host: &str, stage: BootStage, failure: Failure) -> Failure {
-    let cause = failure.message.strip_prefix(&format!("host `{host}`: ")).unwrap_or(&failure.message);
+    let cause = failure.message.trim_prefix(&format!("host `{host}`: "));
     Failure { message: format!("host `{host}` failed at stage `{stage}`: {cause}"), ..failure }
 }
 

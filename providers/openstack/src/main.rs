@@ -26,7 +26,6 @@ use openstack_sdk_auth_oidcclientcredentials as _;
 use openstack_sdk_auth_password as _;
 
 fn main() -> ExitCode {
-    // This fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    castrum_tls::install_provider();
     castrum_kit::run::<account::OpenStack>()
 }

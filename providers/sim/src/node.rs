@@ -1,7 +1,6 @@
 //! One simulated node: a model of its host (power, files, units, tasks), and the real agent state machine on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use castrum_agent_core::{
@@ -108,8 +107,8 @@ pub(crate) struct Identity {
 
 impl Backend for Identity {
     type Envelope = Arc<Manifest>;
-    type VerifyError = Infallible;
-    type SaveError = Infallible;
+    type VerifyError = !;
+    type SaveError = !;
 
     fn node(&self) -> &NodeName {
         &self.name
@@ -123,11 +122,11 @@ impl Backend for Identity {
         true
     }
 
-    fn verify(&self, manifest: &Arc<Manifest>) -> Result<Arc<Manifest>, Infallible> {
+    fn verify(&self, manifest: &Arc<Manifest>) -> Result<Arc<Manifest>, !> {
         Ok(Arc::clone(manifest))
     }
 
-    fn save(&mut self, _: &NodeState<Arc<Manifest>>) -> Result<(), Infallible> {
+    fn save(&mut self, _: &NodeState<Arc<Manifest>>) -> Result<(), !> {
         Ok(())
     }
 }
@@ -351,7 +350,7 @@ impl Node {
             let checks = component.zip(self.run.checks.get(&name));
             let observed = ComponentObservation {
                 unit: snapshot(self.units.get(&name)),
-                checks: checks.map(|(component, checks)| checks.results_of(component)).unwrap_or_default(),
+                checks: checks.map_or_default(|(component, checks)| checks.results_of(component)),
                 workloads: self.tasks.get(&name).cloned(),
                 recount_workload: false,
             };
@@ -377,7 +376,7 @@ fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
         state,
         description: description.to_owned(),
         invocation: unit.filter(|unit| unit.started_since_boot).map(|unit| unit.starts.to_string()),
-        since: unit.map(|unit| unit.since).unwrap_or_default(),
+        since: unit.map_or_default(|unit| unit.since),
         ..UnitSnapshot::default()
     }
 }

@@ -294,14 +294,10 @@ impl<H: Handler> Login<'_, H> {
         if self.ended {
             return false;
         }
-        let result = if key.algorithm().is_rsa() {
-            // `russh` would announce this signature as SHA-1, which servers refuse.
-            Err("an RSA certificate works only through ssh-agent".to_owned())
-        } else {
-            let result = self.handle.authenticate_openssh_cert(self.user, key, certificate).await;
-            result.map_err(|error| error.to_string())
-        };
-        self.record_result(&format!("the certificate of {name}"), result)
+        let hash = self.signature_hash(key.public_key()).await;
+        let key = PrivateKeyWithHashAlg::new(key, hash);
+        let result = self.handle.authenticate_openssh_cert(self.user, key, certificate).await;
+        self.record_result(&format!("the certificate of {name}"), result.map_err(|error| error.to_string()))
     }
 
     /// The hash for an RSA signature: SHA-512, unless the server announces only SHA-256 (RFC 8332).

@@ -150,7 +150,7 @@ impl ClientConfig {
 
 /// Parses `[ssh://][user@]host[:port]`. An IPv6 address with a port must be in brackets.
 pub fn parse_destination(text: &str, auth: Auth) -> Option<RouteRequest> {
-    let text = text.strip_prefix("ssh://").unwrap_or(text);
+    let text = text.trim_prefix("ssh://");
     let (user, rest) =
         text.rsplit_once('@').map_or((None, text), |(user, rest)| (Some(user.to_owned()), rest));
     let (name, port) = if let Some(rest) = rest.strip_prefix('[') {

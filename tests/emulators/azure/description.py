@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import cache
 from pathlib import Path
 
-EXTRACT = Path(__file__).with_name("extract.js")
+EXTRACT = Path(__file__).with_name("extract.mjs")
 # These package versions describe the API versions that the provider sends.
 PACKAGES = {
     "@azure/arm-compute@22.3.0": "disks galleryImageVersions images resourceSkus usageOperations virtualMachineImages"

@@ -48,7 +48,6 @@ mod identity {
 }
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -146,7 +145,7 @@ struct TrustingBackend(NodeName);
 impl Backend for TrustingBackend {
     type Envelope = SignedManifest;
     type VerifyError = serde_json::Error;
-    type SaveError = Infallible;
+    type SaveError = !;
 
     fn node(&self) -> &NodeName {
         &self.0
@@ -164,7 +163,7 @@ impl Backend for TrustingBackend {
         serde_json::from_str(&signed.manifest)
     }
 
-    fn save(&mut self, _: &NodeState<SignedManifest>) -> Result<(), Infallible> {
+    fn save(&mut self, _: &NodeState<SignedManifest>) -> Result<(), !> {
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{Cloud, CloudCluster, Proxy, proxy, target_dir, tests_dir, write_wrapper};
+use super::{Cloud, CloudCluster, Proxy, proxy, tests_dir, write_wrapper};
 use crate::cluster::{Cluster, site};
 use crate::print_uncaptured;
 
@@ -161,7 +161,7 @@ impl Emulator {
             if cloud == Cloud::Aws { ("moto", "proxy.py") } else { (cloud.name(), "emulator.py") };
         let dir = tests_dir().join("emulators").join(cloud.name());
         let installed = Command::new(tests_dir().join("scripts/venv.sh"))
-            .args([target_dir().join(format!("{venv}-venv")), dir.join("requirements.txt")])
+            .args([crate::target_dir().join(format!("{venv}-venv")), dir.join("requirements.txt")])
             .output()
             .expect("tests/scripts/venv.sh starts");
         let errors = String::from_utf8_lossy(&installed.stderr);

@@ -10,12 +10,12 @@ use castrum_model::names::ClusterId;
 use castrum_model::settings::Settings;
 use castrum_provider::{CallTimeouts, Executable, Failure, Hello, ProcessProvider};
 
-use super::{Cloud, target_dir};
+use super::Cloud;
 use crate::cluster::site;
 
 /// The CLI: `CASTRUM_BIN`, or the one that `make build` installs.
 pub fn castrum() -> PathBuf {
-    std::env::var_os("CASTRUM_BIN").map_or_else(|| target_dir().join("dist/castrum"), PathBuf::from)
+    std::env::var_os("CASTRUM_BIN").map_or_else(|| crate::binary_path("castrum"), PathBuf::from)
 }
 
 /// The provider's executable, which is beside the CLI.

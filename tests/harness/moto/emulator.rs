@@ -65,16 +65,10 @@ fn scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("emulators/aws")
 }
 
-/// Cargo's target directory, derived from the path of the test binary.
-pub(super) fn target() -> PathBuf {
-    let binary = std::env::current_exe().expect("the path of the test binary");
-    binary.ancestors().nth(3).expect("the test binary is inside Cargo's target directory").to_owned()
-}
-
 /// The Python interpreter of the emulator's virtual environment, which is installed on first use.
 pub fn python() -> PathBuf {
     let output = Command::new(scripts_dir().join("../../scripts/venv.sh"))
-        .args([target().join("moto-venv"), scripts_dir().join("requirements.txt")])
+        .args([crate::target_dir().join("moto-venv"), scripts_dir().join("requirements.txt")])
         .output()
         .expect("tests/scripts/venv.sh starts");
     assert!(

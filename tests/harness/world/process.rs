@@ -58,7 +58,7 @@ fn poll_every<T>(
 
 /// Converts a condition into the result that `poll_until` expects.
 pub fn ok_if(condition: bool) -> Result<(), String> {
-    condition.then_some(()).ok_or_else(|| "the condition is false".to_owned())
+    condition.ok_or_else(|| "the condition is false".to_owned())
 }
 
 /// Runs a shell script on this machine with `paths` as its arguments, and returns its stdout. It must succeed.

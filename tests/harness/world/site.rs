@@ -172,7 +172,7 @@ impl TestCluster {
                 Some(heartbeat) => health_problem(&heartbeat.status),
             });
             let problems: Vec<_> = problems.collect();
-            problems.is_empty().then_some(()).ok_or_else(|| problems.join("; "))
+            problems.is_empty().ok_or_else(|| problems.join("; "))
         });
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of backups, and the checks that the owners of claims declare.
 
+use std::assert_matches;
 use std::fs;
 
 use castrum_model::backup::Verification;
@@ -115,7 +116,7 @@ pub fn lack_of_room_is_no_verdict(world: &TestCluster) {
 
     app.verify(&backup, 0, ", checked");
     let result = app.backups().remove(0).verification;
-    assert!(matches!(result, Verification::Restored { checked: true, .. }), "{result:?}");
+    assert_matches!(result, Verification::Restored { checked: true, .. });
 }
 
 pub fn damaged_repository_is_replaced(world: &TestCluster) {

@@ -103,7 +103,7 @@ impl Machines {
     fn await_created(world: &TestCluster) -> Self {
         poll_fast_until(CREATE_TIMEOUT, "a lock file", || {
             let exists = world.dir().join("castrum.lock").is_file();
-            exists.then_some(()).ok_or_else(String::new)
+            exists.ok_or_else(String::new)
         });
         let dir = format!("/var/lib/castrum/local/{}/here/machine", world.id());
         let pid = |node: &String| {
@@ -135,7 +135,7 @@ impl Machines {
     fn network(&self, node: &str, line: &str) {
         poll_fast_until(COMMAND_TIMEOUT, line, || {
             let ran = self.enter(node, &["--net"], line).status().map_err(|error| error.to_string())?;
-            ran.success().then_some(()).ok_or_else(|| ran.to_string())
+            ran.success().ok_or_else(|| ran.to_string())
         });
     }
 

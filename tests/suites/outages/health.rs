@@ -39,7 +39,7 @@ fn await_status(world: &TestCluster, pointer: &str, texts: &[&str]) -> String {
     poll_until(TIMEOUT, &texts.join(", "), || {
         let ran = world.start(&["status", "-o", "json"]).wait(TIMEOUT);
         let status: Value = serde_json::from_str(&ran.stdout).map_err(|_| ran.tail())?;
-        let part = status.pointer(pointer).map(Value::to_string).unwrap_or_default();
+        let part = status.pointer(pointer).map_or_default(Value::to_string);
         if texts.iter().all(|text| part.contains(text)) { Ok(part) } else { Err(part) }
     })
 }

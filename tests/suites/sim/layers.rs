@@ -57,8 +57,8 @@ fn engine_modules_import_only_lower_layers() {
 
 /// Nodes run this crate, so it must bring none of the installer's code with it.
 #[test]
-fn backup_crate_imports_only_the_model() {
+fn backup_crate_imports_nothing_of_the_installer() {
     let manifest = read(root().join("node-agent/backup/Cargo.toml"));
     let imports: Vec<_> = manifest.lines().filter(|line| line.starts_with("castrum")).collect();
-    assert_eq!(imports, ["castrum-model.workspace = true"]);
+    assert_eq!(imports, ["castrum-model.workspace = true", "castrum-tls.workspace = true"]);
 }

@@ -90,7 +90,7 @@ fn rollout_waits_for_a_reboot_that_outlasts_the_heartbeat_timeout() {
             let clock = harness.world.clock();
             let sleep = |seconds: u32| clock.sleep_until(clock.now().plus(u64::from(seconds) * 1000));
             let reboot_each_node = async {
-                for index in 0.. {
+                for index in 0..usize::MAX {
                     while updates(&harness).len() <= index {
                         sleep(30).await;
                     }

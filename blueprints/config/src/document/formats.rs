@@ -8,8 +8,8 @@ use std::time::Duration;
 use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
 use castrum_model::secrets::MIN_LIFETIME_SECONDS;
-use chrono::DateTime;
 use croner::parser::{CronParser, Seconds};
+use jiff::civil::date;
 
 use crate::blueprint::ObjectStoreKind;
 use crate::open_port::OpenPort;
@@ -436,7 +436,7 @@ impl StringFormat {
             }
             Self::BucketUrl => parse_bucket_url(text).is_some(),
             Self::Endpoint => endpoint(text),
-            Self::Proxy => endpoint(text.strip_suffix('/').unwrap_or(text)),
+            Self::Proxy => endpoint(text.trim_suffix('/')),
             Self::NoProxy => {
                 let allowed = |b: u8| dotted(b) || b":/*".contains(&b);
                 let is_range = |(address, length): (&str, &str)| {
@@ -520,7 +520,7 @@ fn is_schedule(text: &str) -> bool {
     }
 
     let cron = CronParser::builder().seconds(Seconds::Disallowed).build().parse(text);
-    cron.is_ok_and(|cron| cron.find_next_occurrence(&DateTime::UNIX_EPOCH, true).is_ok())
+    cron.is_ok_and(|cron| cron.find_next_occurrence(&date(1970, 1, 1).at(0, 0, 0, 0), true).is_ok())
 }
 
 fn is_variable_name(text: &str) -> bool {

@@ -193,7 +193,7 @@ impl<'a> View<'a> {
     }
 
     fn list(self, key: &str) -> impl Iterator<Item = &'a Node> {
-        self.node(key).map(Node::items).unwrap_or_default().iter()
+        self.node(key).map_or_default(Node::items).iter()
     }
 
     fn texts(self, key: &str) -> Vec<String> {
@@ -201,11 +201,11 @@ impl<'a> View<'a> {
     }
 
     fn map<T>(self, key: &str, read: impl Fn(&Node) -> Option<T>) -> BTreeMap<String, T> {
-        self.node(key).map(|node| read_map(node, read)).unwrap_or_default()
+        self.node(key).map_or_default(|node| read_map(node, read))
     }
 
     fn named(self, key: &str) -> Vec<(String, View<'a>)> {
-        let entries = self.node(key).map(Node::entries).unwrap_or_default();
+        let entries = self.node(key).map_or_default(Node::entries);
         let views = self.views(key, entries.iter().map(|entry| &entry.value));
         entries.iter().map(|entry| entry.key.to_string()).zip(views).collect()
     }

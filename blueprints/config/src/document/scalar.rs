@@ -64,7 +64,7 @@ fn float(text: &str) -> Option<ScalarValue> {
         _ => {}
     }
     // Require a digit first: Rust would also parse `inf` and `nan`, which are text in YAML.
-    if !body.strip_prefix('.').unwrap_or(body).starts_with(|c: char| c.is_ascii_digit()) {
+    if !body.trim_prefix('.').starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
     body.parse::<f64>().ok().map(|value| ScalarValue::Float(sign * value))

@@ -29,7 +29,7 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
     // In a valid blueprint, text in place of a map or a number is a reference to a variable.
     let is_reference = |entry: Option<&Entry>| entry.is_some_and(|entry| entry.value.text().is_some());
     let are_groups_a_reference = is_reference(groups);
-    let groups = groups.map(|entry| entry.value.entries()).unwrap_or_default();
+    let groups = groups.map_or_default(|entry| entry.value.entries());
 
     let mut edits = BTreeMap::new();
     for (name, count) in counts {

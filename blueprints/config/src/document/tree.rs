@@ -56,7 +56,7 @@ impl Node {
     /// Resolves a scalar's type and value. A quoted scalar is text. Returns `None` for other nodes.
     pub(crate) fn scalar_value(&self) -> Option<ScalarValue> {
         match &self.kind {
-            Kind::Scalar(text, ScalarStyle::Plain) => Some(ScalarValue::from_plain(text)),
+            Kind::Scalar(text, ScalarStyle::Plain { .. }) => Some(ScalarValue::from_plain(text)),
             Kind::Scalar(..) => Some(ScalarValue::Text),
             _ => None,
         }
@@ -154,18 +154,20 @@ impl Builder<'_> {
         }
 
         match event {
-            Event::DocumentStart(..) => return self.begin_document(span),
-            Event::Anchor(..) => {
+            Event::DocumentStart { .. } => return self.begin_document(span),
+            Event::Anchor { .. } => {
                 self.reject(span, "YAML anchors", "write the value out wherever it is needed");
             }
-            Event::Alias(_) | Event::UnresolvedAlias(_) => {
+            Event::Alias { .. } | Event::UnresolvedAlias { .. } => {
                 self.reject(span, "YAML aliases", "write the value out wherever it is needed");
                 self.push_node(Node { span, kind: Kind::Rejected });
             }
-            Event::Scalar(text, style, ..) => return self.scalar(&text, style, span),
-            Event::SequenceStart(style, ..) => return self.open(span, style, Content::List(Vec::new())),
-            Event::MappingStart(style, ..) => return self.open(span, style, Content::Map(Vec::new(), None)),
-            Event::SequenceEnd | Event::MappingEnd => self.close(span),
+            Event::Scalar { value, style, .. } => return self.scalar(&value, style, span),
+            Event::SequenceStart { style, .. } => return self.open(span, style, Content::List(Vec::new())),
+            Event::MappingStart { style, .. } => {
+                return self.open(span, style, Content::Map(Vec::new(), None));
+            }
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => self.close(span),
             _ => {}
         }
         true
@@ -205,7 +207,7 @@ impl Builder<'_> {
             return true;
         }
         // Store a missing value as empty text, not as the `~` that the parser reports for it.
-        let text = if span.start == span.end && style == ScalarStyle::Plain { "" } else { text };
+        let text = if matches!(style, ScalarStyle::Plain { implicit: true, .. }) { "" } else { text };
         self.push_node(Node { span, kind: Kind::Scalar(text.into(), style) });
         self.nodes += 1;
         self.nodes <= MAX_VALUES || self.too_large(span, format!("there are more than {MAX_VALUES} values"))
@@ -254,7 +256,7 @@ impl Builder<'_> {
     fn usable_key(&mut self, node: Node) -> Option<(Box<str>, Span)> {
         let resolved = node.scalar_value();
         match node.kind {
-            Kind::Scalar(text, ScalarStyle::Plain) if &*text == "<<" => {
+            Kind::Scalar(text, ScalarStyle::Plain { .. }) if &*text == "<<" => {
                 self.reject(node.span, "YAML merge keys", "write the values out wherever they are needed");
                 None
             }

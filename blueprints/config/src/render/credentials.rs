@@ -70,5 +70,5 @@ fn is_host(name: &str) -> bool {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len()) && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
     };
-    name.parse::<IpAddr>().is_ok() || name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)
+    name.parse::<IpAddr>().is_ok() || name.trim_prefix("*.").split('.').all(is_label)
 }

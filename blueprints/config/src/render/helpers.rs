@@ -82,8 +82,7 @@ impl HelperDef for TomlHelper {
 fn merge_toml(text: &str, overrides: &Map<String, Value>) -> Result<String, Box<dyn std::error::Error>> {
     let mut document = toml::from_str(text)?;
     merge(&mut document, overrides.clone());
-    // Only the library's own type writes the scalars of a table before its subtables.
-    Ok(toml::to_string(&toml::Value::try_from(document)?)?)
+    Ok(toml::to_string(&document)?)
 }
 
 fn json(arguments: &[&Value]) -> Option<String> {

@@ -37,7 +37,7 @@ pub(super) fn constants(
                 "settings": stack.settings(other.as_str(), config),
                 "store": store(other),
                 "config": format!("{ACTIVE_DIR}/{other}/config"),
-                "bundle": bundle(other).map(|bundle| bundle.digest.to_string()).unwrap_or_default(),
+                "bundle": bundle(other).map_or_default(|bundle| bundle.digest.to_string()),
                 "liveConfig": live_config(other),
             });
             components.insert(other.to_string(), variables);

@@ -196,7 +196,7 @@ mod tests {
              description: A.\n    roles: [master]\n    unit: unit\n    credentials: {credentials}\n"
         );
         let files = StackFiles::from([("stack.yaml".to_owned(), stack), ("unit".to_owned(), String::new())]);
-        Stack::read(&files).err().map(|error| error.findings).unwrap_or_default()
+        Stack::read(&files).err().map_or_default(|error| error.findings)
     }
 
     #[test]

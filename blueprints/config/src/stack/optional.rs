@@ -65,7 +65,7 @@ impl Component {
     /// The component and the setting that `enabledBy` names. `own_name` is the name of this component.
     pub(crate) fn enabling_setting<'a>(&'a self, own_name: &'a ComponentName) -> Option<(&'a str, &'a str)> {
         let reference = self.enabled_by.as_deref()?;
-        let reference = reference.strip_prefix('!').unwrap_or(reference);
+        let reference = reference.trim_prefix('!');
         let reference = reference.split_once('=').map_or(reference, |(setting, _)| setting);
         Some(reference.split_once('.').unwrap_or((own_name.as_str(), reference)))
     }

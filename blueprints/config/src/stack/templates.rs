@@ -63,7 +63,7 @@ pub(crate) fn only_prints_identity(text: &str) -> bool {
     // The block `toml` parses its content and sorts the keys.
     let is_rewritten = expressions(text).any(|expression| expression.starts_with("#toml"));
     let prints = |expression: &str| {
-        let printed = expression.strip_prefix("json ").unwrap_or(expression);
+        let printed = expression.trim_prefix("json ");
         let field = printed.trim_start_matches("@root.").strip_prefix("node.");
         !is_rewritten && field.is_some_and(is_identity)
     };

@@ -249,7 +249,7 @@ impl ComponentComparison<'_> {
         let difference = Difference::new(Attribute::Setting(setting.to_owned()), class, reason)
             .with_values(from, to)
             .with_hint(hint);
-        Difference { reversibility: rule.map(|rule| rule.undo).unwrap_or_default(), ..difference }
+        Difference { reversibility: rule.map_or_default(|rule| rule.undo), ..difference }
     }
 
     /// The difference for a changed value of another component or of a node group.

@@ -165,7 +165,7 @@ fn lines(applied: &AppliedConfigs, after: &Platform, deployed: &DeployedVersions
             (Some(from), Some(to)) => format!(": {from} -> {to}"),
             _ => String::new(),
         };
-        let hint = hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
+        let hint = hint.as_ref().map_or_default(|hint| format!(" ({hint})"));
         format!(
             "{} {} {}: {attribute}{values} -- {reason}{hint}",
             change.component,

@@ -248,7 +248,7 @@ pub(crate) fn unmet_upgrade_gate(
     for (node, node_state) in voters.filter_map(|(node, _)| Some((node, node_states.get(node)?))) {
         let Some(heartbeat) = node_state.heartbeat else { continue };
         let phase_change = node_state.observed.and_then(|observed| observed.since.get(name));
-        let after = phase_change.map(|(_, at)| *at).unwrap_or_default();
+        let after = phase_change.map_or_default(|(_, at)| *at);
 
         for (check, description) in draft.desired.renderer.upgrade_gates(name) {
             let result = component_status(Some(heartbeat), name).and_then(|status| status.checks.get(check));

@@ -374,7 +374,7 @@ impl<'a> Infrastructure<'a> {
     fn attachments(&self, group: &Group, node: &NodeName, zone: Option<&str>) -> Attachments {
         // A volume cannot change zones, so the zone is part of its name. The old volume is deleted once it is
         // detached.
-        let suffix = zone.map(|zone| format!("-{zone}")).unwrap_or_default();
+        let suffix = zone.map_or_default(|zone| format!("-{zone}"));
         let disks = (1..=group.disks.len()).map(|number| format!("{node}-{number}{suffix}"));
         let volumes = if self.supports(ResourceKind::Volume) { disks.collect() } else { Vec::new() };
 

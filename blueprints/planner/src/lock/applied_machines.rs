@@ -74,7 +74,7 @@ pub fn machine_configs(
             disks: group.disks.iter().map(|disk| disk.mount.clone()).collect(),
             disk_sizes_gib: group.disks.iter().map(|disk| disk.size_gib).collect(),
             zones: provider.map_or_else(|| group.zones.clone(), |provider| group_zones(group, provider)),
-            settings: provider.map(|provider| inherited_settings(group, provider)).unwrap_or_default(),
+            settings: provider.map_or_default(|provider| inherited_settings(group, provider)),
             group_settings: group.settings.clone(),
             os: image.release,
             image: image.source.map(|source| source.sha256),

@@ -90,7 +90,7 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
         let is_on = machine.is_some_and(|machine| machine.power == PowerState::On);
         Some(DepartingNode {
             path,
-            created_at: machine.map(|machine| machine.created_at).unwrap_or_default(),
+            created_at: machine.map_or_default(|machine| machine.created_at),
             cordoned: observed.decommissioning.contains_key(&node),
             serves: if is_on { heartbeat.map(|heartbeat| desired.infer_role(heartbeat)) } else { None },
             next_occupant: next_occupants.get(path).copied(),

@@ -94,7 +94,7 @@ impl fmt::Display for Diagnosis {
                  `castrum apply`"
             ),
             PathCause::BlockedUdp => {
-                let target = self.endpoint.map(|address| format!(" to {address}")).unwrap_or_default();
+                let target = self.endpoint.map_or_default(|address| format!(" to {address}"));
                 write!(f, "UDP to {peer} is blocked, although that node runs; allow {PORT}/udp{target}")
             }
             PathCause::MtuTooLow => write!(

@@ -46,7 +46,7 @@ fn field<'a>(release: &'a str, name: &str) -> Option<&'a str> {
 fn split(signed: &str) -> Option<(String, &str)> {
     let (_, rest) = signed.strip_prefix("-----BEGIN PGP SIGNED MESSAGE-----\n")?.split_once("\n\n")?;
     let (text, signature) = rest.split_at(rest.find("\n-----BEGIN PGP SIGNATURE-----")?);
-    let text = text.split('\n').map(|line| line.strip_prefix("- ").unwrap_or(line).trim_end()).join("\n");
+    let text = text.split('\n').map(|line| line.trim_prefix("- ").trim_end()).join("\n");
     Some((text, signature.trim_start()))
 }
 

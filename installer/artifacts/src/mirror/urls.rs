@@ -23,7 +23,7 @@ impl ArchiveUrls {
 
         let mut apt = Command::new("apt-get");
         apt.args(["indextargets", "--format", "$(LABEL)=$(SITE)", "Origin: Debian"]).kill_on_drop(true);
-        let targets = apt.output().await.map(|output| output.stdout).unwrap_or_default();
+        let targets = apt.output().await.map_or_default(|output| output.stdout);
         Self::from_apt(&String::from_utf8_lossy(&targets))
             .or_else(|| DEFAULT_MIRROR.filter(|url| !url.is_empty()).map(Self::beside))
     }

@@ -1,5 +1,7 @@
 //! Tests malicious and corrupt packages, such as ones that try to write outside their bundle.
 
+use std::assert_matches;
+
 use castrum_model::names::Digest;
 use tar::EntryType;
 
@@ -134,9 +136,6 @@ async fn corrupt_tarballs_are_rejected() {
         let source = ResolvedSource::Archive(Archive::new(url, Digest::of(bytes)));
         let spec = ArtifactSpec::new(source);
         let result = bundle(&fixture.cache, &component("tool"), &spec, &[], &|_| ()).await;
-        assert!(
-            matches!(&result, Err(ArtifactError::Corrupt { package, .. }) if package == "tool.tar"),
-            "{result:?}"
-        );
+        assert_matches!(&result, Err(ArtifactError::Corrupt { package, .. }) if package == "tool.tar");
     }
 }

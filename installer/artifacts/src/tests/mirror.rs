@@ -1,5 +1,6 @@
 //! Tests resolving and fetching against a signed archive on a loopback HTTP server.
 
+use std::assert_matches;
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
@@ -150,7 +151,7 @@ async fn newest_versions_of_all_suites_become_a_bundle() {
     let exact = resolve(&client, &fixture, &deb_spec(&["light=1~rc1"], &[]), ListFreshness::Cached).await;
     assert_eq!(describe(&exact.unwrap()), ["light 1~rc1"]);
     let unknown = resolve(&client, &fixture, &deb_spec(&["nosuch"], &[]), ListFreshness::Cached).await;
-    assert!(matches!(unknown, Err(ArtifactError::NotInMirror { .. })), "{unknown:?}");
+    assert_matches!(unknown, Err(ArtifactError::NotInMirror { .. }));
 }
 
 #[tokio::test]
@@ -222,7 +223,7 @@ async fn pinned_file_is_found_after_it_moved_and_must_keep_its_digest() {
     }
     mirror.write("debian/pool/bookworm/base_1.deb", b"other");
     let error = fetch(&client, &TestCache::new(), &[package]).await.unwrap_err();
-    assert!(matches!(error, ArtifactError::WrongDigest { .. }), "{error:?}");
+    assert_matches!(error, ArtifactError::WrongDigest { .. });
 }
 
 #[tokio::test]

@@ -22,7 +22,7 @@ pub fn with_headings(command: Command) -> Command {
     let literal = command.get_styles().get_literal();
     let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     let rows = visible.map(|subcommand| {
-        (subcommand.get_name(), subcommand.get_about().map(ToString::to_string).unwrap_or_default())
+        (subcommand.get_name(), subcommand.get_about().map_or_default(ToString::to_string))
     });
 
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();

@@ -111,7 +111,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     if global.output == Format::Table {
         let opts = opts(global, now);
         print(&node_text(&cluster, &node, &opts).ok_or_else(unknown)?);
-        print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
+        print(&boot.map_or_default(|boot| boot_text(&node, &boot, &opts)));
         print(&diagnosis_text(&diagnoses, &opts));
     } else {
         let document = node_json(&cluster, &node, &diagnoses, boot.as_ref(), now).ok_or_else(unknown)?;

@@ -88,7 +88,7 @@ fn report_readiness(args: &args::Watch, status: &str) {
 }
 
 fn failed_check(error: &Error) -> WatchPass {
-    let hint = error.hints.first().map(|hint| format!("; {hint}")).unwrap_or_default();
+    let hint = error.hints.first().map_or_default(|hint| format!("; {hint}"));
     WatchPass { alerts: [(WatchAlert::CheckFailed, error.summary() + &hint)].into(), ..WatchPass::default() }
 }
 

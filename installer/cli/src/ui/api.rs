@@ -1,6 +1,5 @@
 //! The HTTP endpoints. None changes the cluster or the project. A failed operation is a normal response with `error`.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -65,7 +64,7 @@ async fn watch(
     let topics: Vec<Topic> =
         serde_json::from_value(query.topics.split(',').collect()).map_err(|_| StatusCode::BAD_REQUEST)?;
     let lines = stream::select_all(topics.into_iter().map(|topic| feeds.subscribe(topic).boxed()));
-    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines.map(Ok::<_, Infallible>))))
+    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines.map(Ok::<_, !>))))
 }
 
 /// A node in the observation that `status` last reported.

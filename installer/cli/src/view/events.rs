@@ -184,7 +184,7 @@ pub fn events_ndjson(events: &[Event], filter: &EventFilter) -> String {
 
 /// ` by USER`, or nothing for a run that names no user.
 pub(super) fn by_user(user: Option<&str>) -> String {
-    user.map(|user| format!(" by {user}")).unwrap_or_default()
+    user.map_or_default(|user| format!(" by {user}"))
 }
 
 /// One run in the journal.

@@ -12,7 +12,7 @@ import sys
 import threading
 import urllib.request
 
-VERSION = "3.37.0"
+VERSION = "3.38.0"
 directory, account, key = sys.argv[1:]
 prefix = os.path.join(directory, VERSION)
 if not os.path.exists(f"{prefix}/package-lock.json"):

@@ -18,15 +18,13 @@ pub struct S3Emulator {
 impl S3Emulator {
     /// Starts the emulator. If it cannot start, the test fails instead of being skipped.
     pub fn start() -> Self {
-        let program = std::env::current_exe().expect("this program");
-        let target = program.ancestors().nth(3).expect("Cargo's target directory");
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR"))
             .ancestors()
             .find(|dir| dir.join("Cargo.lock").exists())
             .expect("the workspace");
         let mut child = Command::new("bash")
             .arg(workspace.join("installer/cli/tests/state/peer.sh"))
-            .arg(target.join("moto-venv"))
+            .arg(Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("moto-venv"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

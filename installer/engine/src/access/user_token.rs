@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::kubeconfig::{Kubeconfig, KubeconfigOptions, KubeconfigText, issue_kubeconfig};
 use super::kubernetes::kubernetes;
-use crate::error::Error;
+use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::project::stack_features::require_kubernetes;
 
@@ -55,7 +55,8 @@ pub async fn issue_user_kubeconfig(
     Ok(Kubeconfig {
         user: user.to_owned(),
         groups: declared.groups.clone(),
-        expires: issued.expiration_timestamp.0,
+        expires: jiff::Timestamp::from_second(issued.expiration_timestamp.0.as_second())
+            .with_class(ErrorClass::Other)?,
         text: text.render(),
         identity: Zeroizing::default(),
         ..admin

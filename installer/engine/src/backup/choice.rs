@@ -134,7 +134,7 @@ fn summarize(backup: &Backup) -> String {
         millis if millis < 2 * DAY_MILLIS => format!("{} hours", millis / HOUR_MILLIS),
         millis => format!("{} days", millis / DAY_MILLIS),
     };
-    let caveat = flaw(backup).map(|text| format!(", {text}")).unwrap_or_default();
+    let caveat = flaw(backup).map_or_default(|text| format!(", {text}"));
     format!("{} ({age} old, {}{caveat})", backup.name, bytes(backup.bytes()))
 }
 

@@ -204,8 +204,7 @@ impl BackupRunner<'_> {
         let Some(name) = self.current_job.take() else { return };
         let cancel = async {
             let cluster = kubernetes(self.context).await?;
-            let status =
-                backups::job(&cluster.client, &name).await?.map(|job| job.status).unwrap_or_default();
+            let status = backups::job(&cluster.client, &name).await?.map_or_default(|job| job.status);
 
             // Cancelling releases the held claims, which may be empty.
             let is_safe = status.stage <= JobStage::Running && status.held.is_empty();

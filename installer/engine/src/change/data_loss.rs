@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role};
@@ -187,7 +186,7 @@ pub(super) async fn guard_deletions(
     approved: &PlanReport,
     mut requests: UnboundedReceiver<DeletionRequest>,
     deleted: &RefCell<BTreeSet<NodeName>>,
-) -> Infallible {
+) -> ! {
     let mut batch = Vec::new();
     while requests.recv_many(&mut batch, usize::MAX).await > 0 {
         let volumes = observe_volumes(context, desired).await;

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use castrum_kube_api::requests::StorageQuery;
@@ -37,8 +36,8 @@ pub(super) struct Evacuator<'a> {
 
 impl Evacuator<'_> {
     /// Runs one move at a time, so that each sees the space and the disruption budgets that the earlier ones have left.
-    pub(super) async fn serve(&self, requests: Option<UnboundedReceiver<EvacuationRequest>>) -> Infallible {
-        let Some(mut requests) = requests else { return std::future::pending().await };
+    pub(super) async fn serve(&self, requests: Option<UnboundedReceiver<EvacuationRequest>>) -> ! {
+        let Some(mut requests) = requests else { std::future::pending::<!>().await };
         let mut begun = BTreeSet::new();
         let mut batch = Vec::new();
         while requests.recv_many(&mut batch, usize::MAX).await > 0 {

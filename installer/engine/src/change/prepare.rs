@@ -72,7 +72,7 @@ pub(crate) async fn prepare<'a>(
 
     let mut software = None;
     if intent.goal.changes_software() {
-        let pins = record.as_ref().map(|record| record.pins.software.clone()).unwrap_or_default();
+        let pins = record.as_ref().map_or_default(|record| record.pins.software.clone());
         software = Some(Software::load(context, pins).await?);
     }
 

@@ -94,7 +94,7 @@ pub async fn plan_against_revision(
     }
 
     // On some platforms, a mirror supplies Helm and kubectl together with their checksums.
-    let mirrors = applied.as_ref().map(|applied| applied.mirrors.clone()).unwrap_or_default();
+    let mirrors = applied.as_ref().map_or_default(|applied| applied.mirrors.clone());
     let has_new_mirrors = context.blueprint.stack.mirrors != mirrors;
     context.blueprint.stack.mirrors = mirrors;
 

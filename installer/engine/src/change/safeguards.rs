@@ -151,7 +151,7 @@ impl Preview {
     /// Returns the masters to pin in the lock file. Fails if the existing masters cannot be changed into the
     /// declared ones.
     pub(crate) fn masters(&self, record: Option<&ClusterRecord>) -> Result<BTreeSet<NodeName>, Error> {
-        let pinned = record.map(|record| record.state.masters().clone()).unwrap_or_default();
+        let pinned = record.map_or_default(|record| record.state.masters().clone());
         masters_to_pin(&pinned, &self.desired, &self.observed)
             .map_err(|error| Error::from_error(ErrorClass::Refused, &error).hint(error.hint()))
     }

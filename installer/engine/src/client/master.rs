@@ -170,7 +170,7 @@ impl MasterClient {
 
     /// Fetches the master's copy of the state, unless that has the digest `known`.
     pub async fn state_copy(&self, known: Option<&Digest>) -> Result<Option<StateCopy>, MasterApiError> {
-        let query = known.map(|digest| format!("?known={}", digest.as_str())).unwrap_or_default();
+        let query = known.map_or_default(|digest| format!("?known={}", digest.as_str()));
         self.get(format!("/v1/state{query}"), CALL_TIMEOUT).await
     }
 

@@ -141,7 +141,7 @@ fn route(
     let login_keys = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
     let auth = login_keys.into_iter().fold(options.ssh.auth.clone(), Auth::with_key);
     let joined = keyring.as_ref().and_then(|keyring| keyring.enrolled_key(&endpoint.peer.name));
-    let mut host_keys = joined.map(|key| key.host_keys.clone()).unwrap_or_default();
+    let mut host_keys = joined.map_or_default(|key| key.host_keys.clone());
     host_keys.extend(options.accepted.get(path).cloned());
     let route = options.ssh.config.route(&RouteRequest {
         name: endpoint.address.to_string(),
@@ -185,9 +185,7 @@ impl IdentifyResults {
             generation: manifest.as_ref().map_or(0, |manifest| manifest.generation),
             authority: fingerprint(&boot.ca),
             former: boot.former_cas.iter().filter_map(|pem| fingerprint(pem)).collect(),
-            unhealthy: serde_json::from_str(status)
-                .map(|status| unhealthy_components(&status))
-                .unwrap_or_default(),
+            unhealthy: serde_json::from_str(status).map_or_default(|status| unhealthy_components(&status)),
         };
 
         for pem in boot.former_cas.iter().chain([&boot.ca]) {
@@ -220,7 +218,7 @@ fn is_authentic_manifest(
     options: &IdentifyOptions<'_>,
 ) -> bool {
     let Ok(header) = signed.header() else { return false };
-    let own_keys = options.trust.map(Trust::verify_keys).unwrap_or_default();
+    let own_keys = options.trust.map_or_default(Trust::verify_keys);
     let node_keys = boot.verify_keys.iter().chain([&boot.verify_key]);
     is_signed(signed, own_keys.iter().chain(node_keys))
         && header.cluster == *options.cluster

@@ -131,7 +131,7 @@ impl FleetShared {
     /// authenticates with its join token.
     fn host_key_policy(&self, node: &NodeName) -> Result<HostKeyPolicy, Failure> {
         let record = self.options.trust.enrollment(node).map_err(|error| denied(&error))?;
-        let pinned = record.and_then(|record| record.key).map(|key| key.host_keys).unwrap_or_default();
+        let pinned = record.and_then(|record| record.key).map_or_default(|key| key.host_keys);
         if let Some(pinned) = pinned_to(&pinned) {
             return Ok(pinned);
         }

@@ -174,7 +174,7 @@ impl ProviderUnderTest {
                 .hint(format!("check the provider `{provider}` instead")));
         }
 
-        let pinned = context.record()?.map(|record| record.pins.sites).unwrap_or_default();
+        let pinned = context.record()?.map_or_default(|record| record.pins.sites);
         let groups = || blueprint.groups.values().filter(|group| group.site == *name);
         for (path, host) in declared_hosts(blueprint, &pinned, name).into_iter().take(NODES.len()) {
             let Some(node) = path.node() else { continue };

@@ -21,7 +21,7 @@ impl BlueprintEdit {
         edit: impl FnOnce(&Document) -> Result<String, Error>,
     ) -> Result<Self, Error> {
         let path = context.project.blueprint_path();
-        let before = String::from_utf8_lossy(&read_blueprint(path)?).into_owned();
+        let before = String::from_utf8_lossy_owned(read_blueprint(path)?);
         let after = edit(&read(&path.display().to_string(), before.as_bytes()))?;
         let hint = "the blueprint was not changed; the line numbers refer to an edited copy";
         let edited = Context::from_bytes(path, after.as_bytes(), &context.inputs)

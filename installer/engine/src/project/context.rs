@@ -314,7 +314,7 @@ impl Context {
 
     /// The node that `text` names, by Castrum's name or by the applied `nodeName` of its host. The node need not exist.
     pub fn node_named(&self, text: &str) -> Result<NodeName, Error> {
-        let sites = self.record()?.map(|record| record.pins.sites).unwrap_or_default();
+        let sites = self.record()?.map_or_default(|record| record.pins.sites);
         let named =
             sites.into_values().flat_map(|site| site.hosts).find(|(_, host)| host.node_name() == Some(text));
         named.map_or_else(|| text.parse::<NodeName>().with_class(ErrorClass::Usage), |(node, _)| Ok(node))

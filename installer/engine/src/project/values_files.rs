@@ -86,7 +86,7 @@ pub(crate) fn read(path: &Path) -> Result<ValuesFile, String> {
             is_encrypted = true;
             sops::remove_metadata(&mut document);
         }
-        merge(&mut values, document.as_object_mut().map(std::mem::take).unwrap_or_default());
+        merge(&mut values, document.as_object_mut().map_or_default(std::mem::take));
     }
     Ok(ValuesFile { values, encrypted_text: is_encrypted.then_some(text) })
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::jiff;
 use kube::api::DynamicObject;
 use kube::{Api, Client};
 use serde_json::{Value, json};

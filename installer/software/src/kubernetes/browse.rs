@@ -5,12 +5,13 @@
 
 use futures_util::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, LogParams};
 use kube::{Api, Client};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::ext::{ApiExt as _, ClientExt as _, escape};
+use super::ext::{ApiExt as _, ClientExt as _};
 use super::scope::{Permission, Scope, may};
 use crate::{Error, ErrorKind};
 
@@ -139,7 +140,7 @@ impl Kind {
         let kind = GroupVersionKind::gvk(self.group, self.version, self.name);
         let resource = ApiResource::from_gvk_with_plural(&kind, self.resource());
         let api: Api<DynamicObject> = match namespace {
-            Some(namespace) => Api::namespaced_with(client.clone(), &escape(namespace), &resource),
+            Some(namespace) => Api::namespaced_with(client.clone(), namespace, &resource),
             None => Api::all_with(client.clone(), &resource),
         };
 
@@ -212,7 +213,7 @@ pub async fn container_log(client: &Client, run: &ContainerRun) -> Result<Vec<Co
         timestamps: true,
         ..LogParams::default()
     };
-    let text = match client.within::<Pod>(&escape(&run.namespace)).logs(&escape(&run.pod), &params).await {
+    let text = match client.within::<Pod>(&run.namespace).logs(&run.pod, &params).await {
         Err(kube::Error::FromUtf8(binary)) => String::from_utf8_lossy(binary.as_bytes()).into_owned(),
         Err(kube::Error::Api(status)) if status.code == 403 => {
             return Err(forbidden("read logs", Some(&run.namespace)));

@@ -208,7 +208,7 @@ impl Comparison<'_> {
         };
 
         // Without a prediction, for example until the same change has upgraded a CRD, compare the manifests.
-        let mut before = find(self.installed(), declared, namespace).map(visible_fields).unwrap_or_default();
+        let mut before = find(self.installed(), declared, namespace).map_or_default(visible_fields);
         let mut after = visible_fields(declared);
         if let Some(objects) = prediction {
             let [live, mut predicted] = objects.each_ref().map(visible_fields);

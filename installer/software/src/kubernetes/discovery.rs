@@ -55,7 +55,7 @@ impl Discovery {
         };
         let Some((resource, scope)) = self.resource(version, kind).await? else { return Ok(None) };
 
-        let namespace = escape(field("/metadata/namespace").unwrap_or(default_namespace));
-        Ok(Some(Api::<DynamicObject>::dynamic(self.client.clone(), &resource, &scope).constrain(&namespace)))
+        let namespace = field("/metadata/namespace").unwrap_or(default_namespace);
+        Ok(Some(Api::<DynamicObject>::dynamic(self.client.clone(), &resource, &scope).constrain(namespace)))
     }
 }

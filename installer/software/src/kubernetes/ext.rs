@@ -142,7 +142,9 @@ impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
     async fn find(&self, name: &str) -> Result<Option<K>, Error> {
         let (client, collection) = parts(self);
         let get = if K::metadata_api() { Request::get_metadata } else { Request::get };
-        send(&client, get(&collection, &escape(name), &GetParams::default())).await?.map(decode).transpose()
+        // `kube` refuses a name that no object can have, such as `a/b` in a tenant's reference.
+        let Ok(request) = get(&collection, name, &GetParams::default()) else { return Ok(None) };
+        send(&client, Ok(request)).await?.map(decode).transpose()
     }
 
     async fn patch_opt(
@@ -152,12 +154,12 @@ impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
         patch: Patch<&Value>,
     ) -> Result<Option<K>, Error> {
         let (client, collection) = parts(self);
-        send(&client, collection.patch(&escape(name), params, &patch)).await?.map(decode).transpose()
+        send(&client, collection.patch(name, params, &patch)).await?.map(decode).transpose()
     }
 
     async fn remove(&self, name: &str) -> Result<(), Error> {
         let (client, collection) = parts(self);
-        send(&client, collection.delete(&escape(name), &DeleteParams::background())).await.map(drop)
+        send(&client, collection.delete(name, &DeleteParams::background())).await.map(drop)
     }
 }
 
@@ -192,7 +194,7 @@ fn parts<K: Resource + Clone>(api: &Api<K>) -> (Client, Request) {
     (api.clone().into_client(), Request::new(api.resource_url()))
 }
 
-/// `kube` puts names into the path as they are, but that of a Role may contain a space or a `?`.
+/// Encodes a segment of a path. Not for the names and namespaces that `kube` takes, which it encodes itself.
 pub(super) fn escape(name: &str) -> String {
     form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>().replace('+', "%20")
 }

@@ -11,9 +11,9 @@ use castrum_planner::software::{ObservedRelease, ScaledDown, WorkloadFault};
 use castrum_state::text::clean;
 use futures_util::future::{try_join, try_join_all};
 use itertools::Itertools as _;
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler as Autoscaler;
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use kube::api::{ListParams, ObjectMeta};
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use castrum_kube_api::keys::{NODE_LABEL, PROBE_REQUEST_LABEL, SYSTEM_NAMESPACE};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Event;
+use k8s_openapi::jiff;
 use kube::Client;
 use serde_json::json;
 

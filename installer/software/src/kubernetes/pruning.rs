@@ -68,7 +68,7 @@ async fn count_users(
     let mut users = BTreeMap::new();
     // The live schema stays JSON, like the one that it is compared with.
     let api = Api::<DynamicObject>::all_with(client.clone(), &resource::<Crd>());
-    let live = api.find(name_of(definition)).await?.map(|live| live.data).unwrap_or_default();
+    let live = api.find(name_of(definition)).await?.map_or_default(|live| live.data);
     let Some(stored) = list(&live, "/spec/versions").iter().find(|version| version["storage"] == true) else {
         return Ok(users);
     };

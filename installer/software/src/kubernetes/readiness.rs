@@ -14,6 +14,7 @@ use castrum_state::text::{clean, utc};
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::jiff;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
 use kube::{Api, Client};
 use rustls::pki_types::pem::PemObject as _;
@@ -212,7 +213,7 @@ fn validity(secret: &Secret) -> Option<Validity> {
     let key = PrivateKeyDer::from_pem_slice(&data.get("tls.key")?.0).ok()?;
 
     // Traefik supports more kinds of keys than rustls, so other errors prove nothing.
-    let pair = CertifiedKey::from_der(vec![leaf.clone()], key, &rustls::crypto::ring::default_provider());
+    let pair = CertifiedKey::from_der(vec![leaf.clone()], key, &castrum_tls::provider());
     if matches!(pair, Err(rustls::Error::InconsistentKeys(_))) { None } else { Validity::from_der(&leaf) }
 }
 

@@ -11,7 +11,6 @@ use kube::core::{Request, Status};
 use serde_json::Value;
 
 use super::diff::{CONCURRENT_OBJECTS, Comparison};
-use super::ext::escape;
 use super::manifest::{display_name, name_of, string};
 use super::ownership::HELM;
 use super::releases::Revision;
@@ -69,9 +68,9 @@ impl Comparison<'_> {
 
         let api = self.discovery.api_of(declared, &self.change.namespace).await.ok()??;
         let collection = Request::new(api.resource_url());
-        let name = escape(name_of(declared));
+        let name = name_of(declared);
         let params = PatchParams::apply(HELM).dry_run();
-        let apply = collection.patch(&name, &params.clone().force(), &Patch::Apply(declared));
+        let apply = collection.patch(name, &params.clone().force(), &Patch::Apply(declared));
         let mut status = self.failure_of(apply.ok()?).await?;
 
         // A client-side apply tolerates unknown and duplicate fields.
@@ -80,7 +79,7 @@ impl Comparison<'_> {
                 collection
                     .create(&PostParams { dry_run: true, field_manager: None }, declared.to_string().into())
             } else {
-                collection.patch(&name, &params, &Patch::Merge(declared))
+                collection.patch(name, &params, &Patch::Merge(declared))
             };
             status = self.failure_of(request.ok()?).await?;
         }
@@ -107,7 +106,7 @@ impl Comparison<'_> {
 
 /// One text for each invalid field, or else the message.
 fn causes(status: Status) -> Vec<String> {
-    let causes = status.details.map(|details| details.causes).unwrap_or_default();
+    let causes = status.details.map_or_default(|details| details.causes);
     if causes.is_empty() || causes.iter().any(|cause| cause.field.is_empty()) {
         return vec![status.message];
     }

@@ -19,6 +19,7 @@ use futures_util::future::{join_all, try_join_all};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::jiff;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::{Api, Client};
 use serde::Deserialize as _;
@@ -272,8 +273,8 @@ impl Revision {
             revision: self.number(),
             status: self.status(),
             owner: self.history.owner(true),
-            values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
-            defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
+            values: self.record["config"].as_object().map_or_default(ValueDigests::of),
+            defaults: self.record["chart"]["values"].as_object().map_or_default(ValueDigests::of),
             data_format: self.history.data_format().map(str::to_owned),
             installed_at: string(&self.record, "/info/first_deployed").parse().ok().and_then(timestamp),
             ..ObservedRelease::default()

@@ -8,6 +8,7 @@ use castrum_model::names::NodeName;
 use castrum_provider::poll::Poller;
 use k8s_openapi::Resource as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::jiff;
 use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;

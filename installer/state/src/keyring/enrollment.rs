@@ -211,7 +211,7 @@ impl Keyring {
                 certificate: was_renewed.then(|| issued.pem.clone()),
                 renewed_after_expiry: previous.as_ref().is_some_and(|previous| previous.not_after <= now),
                 joined: previous.as_ref().map_or(now, |previous| previous.joined),
-                host_keys: previous.map(|previous| previous.host_keys).unwrap_or_default(),
+                host_keys: previous.map_or_default(|previous| previous.host_keys),
             });
         }
         Ok(issued)

@@ -11,26 +11,26 @@ use castrum_model::names::Digest;
 use castrum_pki::Seed;
 use crypto_primes::hazmat::SmallFactorsSieve;
 use crypto_primes::{Flavor, is_prime};
-use rsa::{BoxedUint, RsaPrivateKey};
+use rsa::{BoxedUint, PrivateKey};
 use zeroize::Zeroizing;
 
 const PRIME_BITS: NonZeroU32 = NonZeroU32::new(1024).expect("not zero");
 const PUBLIC_EXPONENT: u32 = 65537;
 
 /// The keys that this process has derived, by seed and label. The search for primes is too slow for every manifest.
-static DERIVED: Mutex<BTreeMap<(Digest, String), RsaPrivateKey>> = Mutex::new(BTreeMap::new());
+static DERIVED: Mutex<BTreeMap<(Digest, String), PrivateKey>> = Mutex::new(BTreeMap::new());
 
 /// Derives the key of 2048 bits for `label`.
-pub(super) fn derive_rsa_key(seed: &Seed, label: &str) -> RsaPrivateKey {
+pub(super) fn derive_rsa_key(seed: &Seed, label: &str) -> PrivateKey {
     let mut derived = DERIVED.lock().unwrap_or_else(PoisonError::into_inner);
     derived.entry((seed.id(), label.to_owned())).or_insert_with(|| search(seed, label)).clone()
 }
 
-fn search(seed: &Seed, label: &str) -> RsaPrivateKey {
+fn search(seed: &Seed, label: &str) -> PrivateKey {
     // One in 2^15 pairs of primes does not work with the exponent.
     let attempt = |attempt: u8| {
         let [p, q] = ["p", "q"].map(|name| derive_prime(seed, &format!("{label} {attempt} {name}")));
-        RsaPrivateKey::from_p_q(p?, q?, BoxedUint::from(PUBLIC_EXPONENT)).ok()
+        PrivateKey::from_p_q(p?, q?, BoxedUint::from(PUBLIC_EXPONENT)).ok()
     };
     (0..=u8::MAX).find_map(attempt).expect("one of 256 pairs of primes is a valid key")
 }

@@ -15,8 +15,8 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use curve25519_dalek::MontgomeryPoint;
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use ring::digest::{SHA256, SHA512, digest};
+use rsa::Oaep;
 use rsa::sha2::Sha256;
-use rsa::{Oaep, RsaPrivateKey, RsaPublicKey};
 use russh::keys::ssh_key::private::KeypairData;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{PrivateKey, PublicKey};
@@ -36,7 +36,7 @@ pub(super) struct SshRecipient {
 enum RecipientKey {
     /// An Ed25519 key, converted to X25519.
     Ed25519(MontgomeryPoint),
-    Rsa(RsaPublicKey),
+    Rsa(rsa::PublicKey),
 }
 
 impl SshRecipient {
@@ -125,7 +125,7 @@ impl SshIdentity {
                 Some(file_key.expose_secret().to_vec().into())
             }
             (KeypairData::Rsa(pair), _) => {
-                let private = RsaPrivateKey::try_from(pair).ok()?;
+                let private = rsa::PrivateKey::try_from(pair).ok()?;
                 private.decrypt_blinded(&mut rand::rng(), rsa_padding(), &stanza.body).ok().map(Into::into)
             }
             _ => None,

@@ -55,8 +55,7 @@ impl Bucket {
         timeout: Duration,
         max_retries: usize,
     ) -> Result<Self, BackendError> {
-        // The library uses the process-wide crypto provider. Installing it a second time fails harmlessly.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        castrum_tls::install_provider();
         let name = state.to_string();
         let refused = |cause| BackendError::Refused { backend: name.clone(), cause };
         let authorities = extra_authorities(state.store)

@@ -23,7 +23,7 @@ impl Journal {
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
         // Terminate a partial line left by a killed process, so that it does not corrupt the next line.
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         if file.metadata()?.len() > 0 {
             file.seek(SeekFrom::End(-1))?;
             file.read_exact(&mut last)?;

@@ -220,7 +220,7 @@ impl LeaseRenewer {
                     Some(RenewerRequest::Release(answer)) => {
                         if lost.is_none() {
                             // Ignore errors, because an unreleased lease expires on its own.
-                            let who = self.record.lease.as_ref().map(|lease| lease.who.clone()).unwrap_or_default();
+                            let who = self.record.lease.as_ref().map_or_default(|lease| lease.who.clone());
                             let _ = self.swap(self.record.free(LeaseEnd { who, broken: false })).await;
                         }
                         let _ = answer.send(());

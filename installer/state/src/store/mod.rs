@@ -199,7 +199,7 @@ impl Project {
 
     /// The path of the lock file: `castrum.lock` for `cluster.yaml`, or `NAME.castrum.lock` for `NAME.yaml`.
     pub fn lock_path(&self) -> PathBuf {
-        let prefix = self.custom_stem().map(|stem| format!("{stem}.")).unwrap_or_default();
+        let prefix = self.custom_stem().map_or_default(|stem| format!("{stem}."));
         self.dir.join(format!("{prefix}castrum.lock"))
     }
 

@@ -126,7 +126,7 @@ impl JournalChunks {
         let new = names.into_iter().filter(|name| !self.0.contains_key(name));
         let read = |name: String| async move {
             let stored = backend.read(&name).await?;
-            Ok::<_, BackendError>((name, stored.map(|stored| stored.bytes).unwrap_or_default()))
+            Ok::<_, BackendError>((name, stored.map_or_default(|stored| stored.bytes)))
         };
         let read: Vec<_> =
             futures_util::stream::iter(new.map(read)).buffered(MAX_CONCURRENT_READS).try_collect().await?;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Retention, Verification};
 use castrum_model::names::Timestamp;
-use chrono::Datelike as _;
 
 use super::counted;
 use crate::listing::{has_failed, is_good, preferred, resets};
@@ -79,8 +78,10 @@ fn retained<'a>(all: &[&'a Backup], keep: Retention, now: Timestamp) -> Vec<&'a 
 fn by_counts<'a>(backups: &[&'a Backup], keep: Retention) -> Vec<&'a Backup> {
     let mut kept: Vec<_> = backups.iter().rev().take(keep.last as usize).copied().collect();
     kept.extend(newest_per_period(backups, keep.daily, |time| time.0 / DAY_MILLIS));
-    kept.extend(newest_per_period(backups, keep.weekly, |time| utc(time).iso_week()));
-    kept.extend(newest_per_period(backups, keep.monthly, |time| utc(time).date_naive().with_day(1)));
+    kept.extend(newest_per_period(backups, keep.weekly, |time| {
+        utc(time).iso_week_date().first_of_week().ok()
+    }));
+    kept.extend(newest_per_period(backups, keep.monthly, |time| utc(time).date().first_of_month()));
     kept
 }
 

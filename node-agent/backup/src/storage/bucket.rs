@@ -58,8 +58,7 @@ fn split_url(url: &str) -> (&str, &str, &str) {
 }
 
 fn client(settings: &BackupSettings, secret: &str, timeout: Duration) -> Result<Arc<dyn ObjectStore>> {
-    // The library uses the process-wide crypto provider. Installing it a second time fails harmlessly.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    castrum_tls::install_provider();
     let endpoint = settings.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'));
     let is_http = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
     let mut options = ClientOptions::new()

@@ -159,9 +159,8 @@ impl<B: Backend> NodeMachine<B> {
             at: self.preflight_began,
             attempt: previous.map_or(0, |report| report.attempt) + 1,
             failures: measurements
-                .map(|measurements| evaluate_requirements(&preflight.requirements, measurements))
-                .unwrap_or_default(),
-            paths: measurements.map(|measurements| measurements.paths.clone()).unwrap_or_default(),
+                .map_or_default(|measurements| evaluate_requirements(&preflight.requirements, measurements)),
+            paths: measurements.map_or_default(|measurements| measurements.paths.clone()),
             // `write_status` computes this field.
             blocks_install: false,
         };

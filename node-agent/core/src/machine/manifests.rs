@@ -136,7 +136,7 @@ impl<B: Backend> NodeMachine<B> {
     /// Returns to the last good manifest, until a newer one is accepted.
     pub(crate) fn roll_back(&mut self, reason: RollbackReason, at: Timestamp) -> Result<(), B::SaveError> {
         let Some((before, next)) = self.baking() else { return Ok(()) };
-        let log = reason.component().map(|name| self.crashes.log(name)).unwrap_or_default();
+        let log = reason.component().map_or_default(|name| self.crashes.log(name));
         let rolled_back = RolledBack {
             generation: next.generation,
             components: changed_components(&before, &next),

@@ -85,7 +85,7 @@ impl<B: Backend> NodeMachine<B> {
 
         let checked = component.is_some_and(|component| self.runs_checks(round, component));
         let installed = if checked { round.facts.components.get(name) } else { None };
-        let mut checks = installed.map(|installed| installed.checks.clone()).unwrap_or_default();
+        let mut checks = installed.map_or_default(|installed| installed.checks.clone());
         if let (Some(unit), Some(_)) = (unit, state)
             && component.map_or(unit.invocation.is_some(), |component| component.unit.is_some())
         {

@@ -1,7 +1,7 @@
 //! Tests of [`NodeMachine`] with an in-memory disk: rollback targets, failed saves and restarts of the agent.
 
+use std::assert_matches;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
@@ -22,7 +22,7 @@ struct Disk {
 
 impl Backend for Disk {
     type Envelope = Arc<Manifest>;
-    type VerifyError = Infallible;
+    type VerifyError = !;
     type SaveError = io::Error;
 
     fn node(&self) -> &NodeName {
@@ -37,7 +37,7 @@ impl Backend for Disk {
         true
     }
 
-    fn verify(&self, envelope: &Arc<Manifest>) -> Result<Arc<Manifest>, Infallible> {
+    fn verify(&self, envelope: &Arc<Manifest>) -> Result<Arc<Manifest>, !> {
         Ok(Arc::clone(envelope))
     }
 
@@ -247,7 +247,7 @@ fn a_manifest_that_cannot_be_saved_is_retried() {
     let mut manifest = versioned(2, 1);
     for _ in 0..3 {
         let accepted = machine.accept(manifest, now);
-        assert!(matches!(accepted, Err(Rejection::Save(_))), "{accepted:?}");
+        assert_matches!(accepted, Err(Rejection::Save(_)));
         assert_eq!((machine.generation(), machine.take_unsaved(now)), (1, None));
         now = machine.retry_unsaved_at().unwrap();
         manifest = machine.take_unsaved(now).expect("it is retried");

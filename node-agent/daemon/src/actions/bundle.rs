@@ -67,7 +67,7 @@ fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), UnpackError> {
 
         for library in list_dir(&runtime)? {
             if library.is_symlink() {
-                let entry = library.strip_prefix(dir).unwrap_or(&library).to_owned();
+                let entry = library.trim_prefix(dir).to_owned();
                 return Err(UnpackError::Refused { entry, reason: "is a symlink in a runtime" });
             }
 

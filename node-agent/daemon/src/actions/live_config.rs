@@ -53,8 +53,8 @@ fn read(dir: &Path) -> Result<Files, FileError> {
         if is_directory(&path) {
             pending.extend(list_dir(&path)?);
         } else if let Some(content) = read_if_exists(&path)? {
-            let relative = path.strip_prefix(dir).unwrap_or(&path).to_string_lossy().into_owned();
-            files.insert(relative, String::from_utf8_lossy(&content).into_owned());
+            let relative = path.trim_prefix(dir).to_string_lossy().into_owned();
+            files.insert(relative, String::from_utf8_lossy_owned(content));
         }
     }
     Ok(files)

@@ -151,6 +151,8 @@ async fn terminate(child: &mut Child) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use castrum_model::manifest::Blob;
     use castrum_model::membership::MemberChange;
     use castrum_model::names::Digest;
@@ -225,7 +227,7 @@ mod tests {
         let left = timeout(SHORT, fixture.run(work, RESTORE_TIMEOUT)).await;
         assert!(left.is_err() && fixture.log().is_empty(), "the script finished too early: {left:?}");
         let busy = fixture.run(work, SHORT).await;
-        assert!(matches!(busy, Err(ScriptError::Busy(_))), "{busy:?}");
+        assert_matches!(busy, Err(ScriptError::Busy(_)));
         let paths = Paths::new(fixture.0.path());
         let busy = lock_scripts(&paths, &fixture.1, SHORT).await;
         assert!(
@@ -240,7 +242,7 @@ mod tests {
         let leaves = format!("mkdir alone; ({WAIT}; rmdir alone) </dev/null >/dev/null 2>&1 &");
         fixture.run(&leaves, RESTORE_TIMEOUT).await.expect("done");
         let busy = fixture.run(work, SHORT).await;
-        assert!(matches!(busy, Err(ScriptError::Busy(_))), "{busy:?}");
+        assert_matches!(busy, Err(ScriptError::Busy(_)));
         fs::write(&go, "").expect("written");
         fixture.run(work, RESTORE_TIMEOUT).await.expect("done");
     }
@@ -250,7 +252,7 @@ mod tests {
         let fixture = ScriptFixture::new();
         let endless = "trap 'echo cleaned up >>output' EXIT; trap 'exit 1' TERM; sleep 600 & sleep 600";
         let ended = fixture.run(endless, 10 * SHORT).await;
-        assert!(matches!(ended, Err(ScriptError::TimedOut(_))), "{ended:?}");
+        assert_matches!(ended, Err(ScriptError::TimedOut(_)));
         assert_eq!(fixture.log(), "cleaned up\n");
         fixture.run("true", RESTORE_TIMEOUT).await.expect("no leftover process holds the lock");
     }

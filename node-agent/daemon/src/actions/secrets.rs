@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn files_open_only_with_the_recipients_key_and_info_and_are_written_private() {
-        let node = KeyPair::generate().unwrap();
-        let other = KeyPair::generate().unwrap();
+        let node = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let other = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let recipient = <DhP256HkdfSha256 as Kem>::PublicKey::from_bytes(node.der_bytes()).unwrap();
         let seal = hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, DhP256HkdfSha256>;
         let plaintext = br#"{"secrets/a.key": "key", "seeds.json": "seeds"}"#;

@@ -3,7 +3,6 @@
 //! old one, so that they cannot lock out members. `axum::serve` can limit neither the time nor the memory for headers.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,7 +102,7 @@ async fn serve_one(
         request.extensions_mut().insert(caller.clone());
         // A router is always ready, so `poll_ready` is not needed.
         let response = router.clone().call(request);
-        async { Ok::<_, Infallible>(to_wire(response.await?).await) }.instrument(span)
+        async { Ok::<_, !>(to_wire(response.await?).await) }.instrument(span)
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -121,14 +120,14 @@ async fn serve_one(
 }
 
 /// Completes when a newer connection displaces this one. Closing or dropping it frees the slot.
-type ConnectionSlot = oneshot::Receiver<Infallible>;
+type ConnectionSlot = oneshot::Receiver<!>;
 
 /// The unauthenticated connections, oldest first.
 #[derive(Debug)]
 struct AnonymousConnections {
     max_total: usize,
     max_per_address: usize,
-    open: VecDeque<(IpAddr, oneshot::Sender<Infallible>)>,
+    open: VecDeque<(IpAddr, oneshot::Sender<!>)>,
 }
 
 impl AnonymousConnections {

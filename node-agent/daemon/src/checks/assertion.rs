@@ -191,7 +191,7 @@ fn check_status_file(path: &str) -> (Verdict, String) {
         let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
         let mut content = Vec::new();
         file.take(MAX_OUTPUT_BYTES as u64).read_to_end(&mut content)?;
-        io::Result::Ok(String::from_utf8_lossy(&content).into_owned())
+        io::Result::Ok(String::from_utf8_lossy_owned(content))
     };
     match read() {
         Ok(text) if text.trim() == "ok" => (Verdict::Ok, text),
@@ -254,7 +254,7 @@ async fn wait_for_exit(child: &mut Child) -> io::Result<(ExitStatus, String)> {
     };
     // Fall back to stderr, which has the cause if a script fails before it prints its result.
     let output = if output.trim_ascii().is_empty() && !status.success() { errors } else { output };
-    Ok((status, String::from_utf8_lossy(&output).into_owned()))
+    Ok((status, String::from_utf8_lossy_owned(output)))
 }
 
 /// Reads `pipe` to its end, and keeps the last [`MAX_OUTPUT_BYTES`] bytes in `tail`.
@@ -401,7 +401,7 @@ mod tests {
         let [server, other] =
             [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap());
         let key = rustls_pki_types::PrivateKeyDer::Pkcs8(server.signing_key.serialize_der().into());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = castrum_tls::provider();
         let config =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config =

@@ -45,7 +45,7 @@ fn message(entry: &str) -> Option<String> {
     let text = match &entry["MESSAGE"] {
         Value::String(text) => text.clone(),
         // A message that is not printable UTF-8 is an array of bytes.
-        bytes => String::from_utf8_lossy(&Vec::<u8>::deserialize(bytes).ok()?).into_owned(),
+        bytes => String::from_utf8_lossy_owned(Vec::<u8>::deserialize(bytes).ok()?),
     };
     // Skip indented lines, such as a usage text or a stack trace, which would also hide the cause.
     if text.starts_with("  ") || text.starts_with('\t') || is_go_stack_frame(&text) {

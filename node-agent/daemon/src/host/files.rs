@@ -210,7 +210,7 @@ pub(crate) fn is_temporary(path: &Path) -> bool {
 
 /// Returns a temporary path next to `path`, which [`sweep`] cleans up after a crash.
 pub(crate) fn temporary_sibling(path: &Path) -> PathBuf {
-    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let name = path.file_name().map_or_default(|name| name.to_string_lossy().into_owned());
     path.with_file_name(format!("{TEMPORARY}{name}"))
 }
 

@@ -53,7 +53,8 @@ fn admin_anchor(identity: &Identity) -> Result<String, IdentityError> {
     params.distinguished_name.push(DnType::CommonName, admin_issuer(&identity.cluster));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let signer = Issuer::new(params.clone(), KeyPair::generate().map_err(IdentityError::Key)?);
+    let signing_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(IdentityError::Key)?;
+    let signer = Issuer::new(params.clone(), signing_key);
     Ok(params.signed_by(&key, &signer).map_err(IdentityError::Key)?.pem())
 }
 

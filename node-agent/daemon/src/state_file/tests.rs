@@ -1,5 +1,7 @@
 //! Which signed manifests a node accepts, and what it reads back from its state file after a restart.
 
+use std::assert_matches;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_agent_core::Rejection;
@@ -215,7 +217,7 @@ fn failed_save_leaves_the_state_unchanged() {
     let identity = cluster.identity();
     let mut machine = StateFile::open(Path::new("/proc/castrum/state.json"), &identity).unwrap();
     let accepted = machine.accept(cluster.manifest("agents-1", 1, "demo"), NOW);
-    assert!(matches!(accepted, Err(Rejection::Save(StateFileError::File(_)))), "{accepted:?}");
+    assert_matches!(accepted, Err(Rejection::Save(StateFileError::File(_))));
     assert!(machine.manifest().is_none() && machine.state().manifest.is_none());
 }
 

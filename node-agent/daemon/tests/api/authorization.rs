@@ -1,5 +1,7 @@
 //! Requests that the API must reject: no certificate, the wrong certificate, or invalid content.
 
+use std::assert_matches;
+
 use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::trust::{node_dns, role_dns};
@@ -178,7 +180,7 @@ async fn the_api_rejects_expired_foreign_and_self_signed_agent_certificates() {
     let other = TestCluster::new(1);
     let master = world.master(1).await;
     let names = [node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)];
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let expired = world.certify_until(&key, "agents-7", Role::Agent, 2020, 2021);
     let self_signed = rcgen::CertificateParams::new(names.to_vec()).unwrap().self_signed(&key).unwrap().pem();
     for pair in [(expired, key.serialize_pem()), (self_signed, key.serialize_pem()), other.pem(&names)] {
@@ -203,7 +205,7 @@ async fn certificate_of_another_cluster_is_rejected() {
         max_bytes: 1000,
     };
     let error = castrum_agent::http::request(Some(&foreign.client), &url, quick).await.unwrap_err();
-    assert!(matches!(error, castrum_agent::http::HttpError::Tls { .. }), "{error:?}");
+    assert_matches!(error, castrum_agent::http::HttpError::Tls { .. });
 }
 
 #[tokio::test]

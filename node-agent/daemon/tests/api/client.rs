@@ -42,8 +42,7 @@ pub async fn send_from(
         let request = Request::builder().method(call.method).uri(call.path).header("host", "test");
         let response = sender.send_request(request.body(Full::new(call.body)).unwrap()).await.unwrap();
         let status = response.status().as_u16();
-        let body =
-            response.into_body().collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+        let body = response.into_body().collect().await.map_or_default(http_body_util::Collected::to_bytes);
         driver.abort();
         (status, body)
     })

@@ -76,7 +76,7 @@ async fn a_certificate_for_another_node_role_key_or_cluster_is_not_accepted() {
     let request = join::prepare(&identity).unwrap();
     let key = key_of(&request);
     let address = world.address(7);
-    let other_key = rcgen::KeyPair::generate().unwrap();
+    let other_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let wrong = [
         world.certify(&key, "agents-8", Role::Agent, address),
         world.certify(&key, "agents-7", Role::Master, address),

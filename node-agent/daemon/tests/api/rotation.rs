@@ -133,7 +133,12 @@ async fn invalid_credentials_change_no_files() {
     let address = own.address(1);
     let certificate = |world: &TestCluster, name: &str, role| world.certify(&key, name, role, address);
     let right = certificate(&own, NAME, Role::Master);
-    let stolen = own.certify(&KeyPair::generate().unwrap(), NAME, Role::Master, address);
+    let stolen = own.certify(
+        &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        NAME,
+        Role::Master,
+        address,
+    );
     let expired = own.certify_until(&key, NAME, Role::Master, 2020, 2021);
     let wrong = [
         ("from an unlisted CA", credentials(Some(certificate(&other, NAME, Role::Master)), &[&own])),

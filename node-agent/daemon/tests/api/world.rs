@@ -86,7 +86,7 @@ impl TestCluster {
                 IpAddr::from([127, net[0], net[1], number]),
             )
         });
-        let ca_key = KeyPair::generate().unwrap();
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca_pem = params.self_signed(&ca_key).unwrap().pem();
@@ -193,7 +193,7 @@ impl TestCluster {
         let root = self.fresh(name, role, 1);
         let pki = root.join("var/lib/castrum/pki");
         std::fs::create_dir_all(&pki).unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         std::fs::write(pki.join("node.key"), key.serialize_pem()).unwrap();
         std::fs::write(pki.join("node.crt"), self.certify(&key, name, role, self.address(last))).unwrap();
         let identity = Identity::load(&root).unwrap();
@@ -220,7 +220,7 @@ impl TestCluster {
     fn builder(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca_pem.as_bytes()).unwrap()).unwrap();
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        ClientConfig::builder_with_provider(castrum_tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
@@ -228,7 +228,7 @@ impl TestCluster {
 
     /// Returns a certificate for `names` and its key, in PEM.
     pub fn pem(&self, names: &[String]) -> (String, String) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         (self.sign(&key, names, None), key.serialize_pem())
     }
 

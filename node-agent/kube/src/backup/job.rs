@@ -15,6 +15,7 @@ use castrum_kube_api::backups::{
     BackupJob, JobResult, JobSpec, JobStage, JobStatus, JobStore, JobTask, Outcome,
 };
 use castrum_model::names::ClusterId;
+use k8s_openapi::jiff;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};

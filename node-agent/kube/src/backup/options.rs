@@ -7,8 +7,8 @@ use std::time::Duration;
 use castrum_kube_api::backups::{MAX_PAUSE_ANNOTATION, MODE_ANNOTATION};
 use castrum_kube_api::pods::container_statuses;
 use itertools::Itertools as _;
-use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Pod, Probe};
+use k8s_openapi::jiff::SignedDuration;
 use kube::ResourceExt as _;
 
 use super::claims::Claim;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 
 use super::client::{Alarm, Etcd, Member, Status};
 use crate::controller::Controller;

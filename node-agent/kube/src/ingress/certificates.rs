@@ -11,10 +11,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_kube_api::hosts::Owners;
 use castrum_kube_api::ingress::{MAX_RECORDED_BYTES, recorded_bytes};
-use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -57,7 +57,7 @@ impl Certificate {
             .map(|time| Timestamp::from_second(time.timestamp()).unwrap_or(Timestamp::MAX));
 
         // Traefik supports more kinds of keys than rustls, so other errors prove nothing.
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = castrum_tls::provider();
         let pair = PrivateKeyDer::from_pem_slice(&key.0)
             .map(|key| CertifiedKey::from_der(chain.clone(), key, &provider));
         let has_foreign_key = matches!(pair, Ok(Err(rustls::Error::InconsistentKeys(_))));

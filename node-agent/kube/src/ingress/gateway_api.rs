@@ -101,7 +101,7 @@ fn is_host(host: &str) -> bool {
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
     };
-    host == ANY_HOST || host.strip_prefix("*.").unwrap_or(host).split('.').all(is_label)
+    host == ANY_HOST || host.trim_prefix("*.").split('.').all(is_label)
 }
 
 /// A host on which a route is served.

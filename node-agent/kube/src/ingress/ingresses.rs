@@ -73,7 +73,7 @@ pub fn review(ingress: &Arc<Ingress>, references: &References<'_>) -> Review {
 
 /// Reads `/api/*` as the clouds' load balancers do, and other patterns as ingress-nginx does.
 fn path_of_other_controllers(text: &str) -> PathMatch {
-    let parent = text.strip_suffix("/*").unwrap_or(text);
+    let parent = text.trim_suffix("/*");
     if parent.contains(PATTERN_LETTERS) {
         PathMatch::Regex(format!("{NGINX_ANCHOR}{text}"))
     } else if parent == text {

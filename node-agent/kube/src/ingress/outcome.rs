@@ -6,11 +6,11 @@ use anyhow::Result;
 use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, Owners, RECORD_NAME};
 use castrum_kube_api::ingress::{PROBLEMS_NAME, problem_key, recorded_bytes};
 use itertools::Itertools as _;
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::{
     Ingress, IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus,
 };
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::PostParams;
 use kube::{Api, Client, Resource};
 

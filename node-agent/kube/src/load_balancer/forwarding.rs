@@ -215,7 +215,7 @@ pub async fn run(args: Args) -> Result<()> {
 
     let reconcile = async || {
         let slices = slices.list()?;
-        let own_addresses: Vec<_> = netlink.address().get().execute().try_collect().await?;
+        let own_addresses: Vec<_> = netlink.address().dump().execute().try_collect().await?;
         let mut taken = Vec::new();
         let mut forwards = Vec::new();
         let mut udp_endpoints = BTreeMap::new();

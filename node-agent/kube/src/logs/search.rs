@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use castrum_kube_api::logs::{LogLine, LogList, LogQuery};
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::decode::{Decoder, Entry, POD, Record, split_words};

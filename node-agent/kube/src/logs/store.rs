@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use castrum_model::names::NodeName;
 use itertools::Itertools as _;
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 
 use super::decode::{Entry, Record};
 

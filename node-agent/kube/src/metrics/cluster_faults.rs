@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use castrum_kube_api::faults::{self, Fault, LEASE_NAMESPACE};
-use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::jiff::Timestamp;
 use kube::{Api, Client};
 use tokio::sync::watch;
 

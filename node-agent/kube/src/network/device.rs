@@ -7,7 +7,7 @@ use futures_util::TryStreamExt as _;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
+use rtnetlink::{AddressMessageBuilder, Handle, LinkUnspec, LinkVxlan};
 use rustix::io::Errno;
 
 use super::{Args, Backend, DNS_ADDRESS, Network, VXLAN_PORT, mac_address};
@@ -33,7 +33,7 @@ pub async fn uplink(netlink: &Handle, address: Ipv4Addr) -> Result<Uplink> {
     let assigned = addresses(netlink).await?.into_iter().find(|assigned| is_address(assigned, address));
     let assigned = assigned.with_context(|| format!("no interface has the node address {address}"))?;
 
-    let link = netlink.link().get().match_index(assigned.header.index).execute().try_next().await?;
+    let link = netlink.link().dump().match_ifindex(assigned.header.index).execute().try_next().await?;
     let mut uplink = Uplink { index: assigned.header.index, name: String::new(), mtu: 0 };
     for attribute in link.context("the interface with the node address has disappeared")?.attributes {
         match attribute {
@@ -79,7 +79,7 @@ async fn replace_with_tunnel(netlink: &Handle) -> Result<u32> {
 
     if let Some(link) = find(netlink, NAME).await? {
         tracing::info!("deleting the device {NAME}, because WireGuard carries the traffic");
-        netlink.link().del(link.header.index).execute().await?;
+        netlink.link().del_ifindex(link.header.index).execute().await?;
     }
     Ok(tunnel.header.index)
 }
@@ -89,7 +89,7 @@ async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32>
         Some(link) if has_tunnel_source(&link, local) => link,
         outdated => {
             if let Some(link) = outdated {
-                netlink.link().del(link.header.index).execute().await?;
+                netlink.link().del_ifindex(link.header.index).execute().await?;
             }
             tracing::info!("creating the device {NAME}");
             let link = LinkVxlan::new(NAME, VNI).local(local).port(VXLAN_PORT).learning(false);
@@ -102,14 +102,14 @@ async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32>
         && link.attributes.contains(&LinkAttribute::Mtu(mtu))
         && link.attributes.contains(&LinkAttribute::Address(mac_address(local)));
     if !is_current {
-        let settings = LinkUnspec::new_with_index(link.header.index).mtu(mtu).address(mac_address(local));
+        let settings = LinkUnspec::new_with_ifindex(link.header.index).mtu(mtu).address(mac_address(local));
         netlink.link().set(settings.up().build()).execute().await?;
     }
     Ok(link.header.index)
 }
 
 pub async fn find(netlink: &Handle, name: &str) -> Result<Option<LinkMessage>> {
-    match netlink.link().get().match_name(name).execute().try_next().await {
+    match netlink.link().dump().match_name(name).execute().try_next().await {
         Err(rtnetlink::Error::NetlinkError(error))
             if Errno::from_io_error(&error.to_io()) == Some(Errno::NODEV) =>
         {
@@ -142,23 +142,19 @@ async fn ensure_addresses(netlink: &Handle, device: u32, own: Ipv4Addr, dns_serv
     ];
     for (index, address, scope) in desired {
         if !assigned.iter().any(|message| message.header.index == index && is_address(message, address)) {
-            let mut request = netlink.address().add(index, address.into(), 32).replace();
-            let message = request.message_mut();
-            message.header.scope = scope;
-            // The library would also make the address a broadcast address.
-            message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+            let builder = AddressMessageBuilder::<Ipv4Addr>::new().ifindex(index).address(address, 32);
+            let mut message = builder.scope(scope).build();
             if address == dns_service {
                 message.attributes.push(AddressAttribute::Label(ADDRESS_LABEL.to_owned()));
             }
-            request.execute().await?;
+            netlink.address().replace(message).execute().await?;
         }
     }
     Ok(())
 }
 
 async fn addresses(netlink: &Handle) -> Result<Vec<AddressMessage>> {
-    let mut request = netlink.address().get();
-    request.message_mut().header.family = AddressFamily::Inet;
+    let request = netlink.address().dump().match_family(AddressFamily::Inet);
     request.execute().try_collect().await.context("failed to list the node's addresses")
 }
 

@@ -57,19 +57,13 @@ fn pods_of(namespaces: &[String]) -> BTreeSet<Ipv4Addr> {
 
 /// Without any route, a connection to a Service fails before kube-proxy's rules see it.
 async fn ensure_service_route(netlink: &Handle, args: &Args) -> Result<()> {
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(args.service_cidr.network(), args.service_cidr.prefix_len())
         .output_interface(device::uplink(netlink, args.address).await?.index)
         .scope(RouteScope::Link)
         .protocol(ROUTE_PROTOCOL)
         .priority(ROUTE_METRIC);
-    netlink
-        .route()
-        .add(route.build())
-        .replace()
-        .execute()
-        .await
-        .context("failed to add the route to Services")
+    netlink.route().replace(route.build()).execute().await.context("failed to add the route to Services")
 }
 
 pub async fn run(args: Args) -> Result<()> {

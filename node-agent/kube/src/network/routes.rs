@@ -13,7 +13,7 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteScope,
 };
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::{Handle, NeighbourMessageBuilder, RouteMessageBuilder};
 
 use super::attachments::Attachment;
 use super::{Args, Backend, Network, device, mac_address};
@@ -90,7 +90,7 @@ pub async fn restore_pod_routes(netlink: &Handle, attachments: &[Attachment]) ->
 async fn prune(netlink: &Handle, device: u32, desired: &BTreeSet<Entry>) -> Result<BTreeSet<Entry>> {
     let mut present = BTreeSet::new();
 
-    let request = netlink.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build());
+    let request = netlink.route().dump().match_family(AddressFamily::Inet);
     for message in request.execute().try_collect::<Vec<_>>().await? {
         let Some(entry) = route_entry(&message, device) else { continue };
         if desired.contains(&entry) {
@@ -101,13 +101,13 @@ async fn prune(netlink: &Handle, device: u32, desired: &BTreeSet<Entry>) -> Resu
     }
 
     for family in [AddressFamily::Inet, AddressFamily::Bridge] {
-        let request = netlink.neighbours().get().set_address_family(family);
+        let request = netlink.neighbour().dump().match_family(family);
         for message in request.execute().try_collect::<Vec<_>>().await? {
             let Some(entry) = neighbour_entry(&message, device) else { continue };
             if desired.contains(&entry) {
                 present.insert(entry);
             } else {
-                netlink.neighbours().del(message).execute().await?;
+                netlink.neighbour().del(message).execute().await?;
             }
         }
     }
@@ -115,22 +115,20 @@ async fn prune(netlink: &Handle, device: u32, desired: &BTreeSet<Entry>) -> Resu
 }
 
 async fn add(netlink: &Handle, device: u32, entry: &Entry) -> Result<(), rtnetlink::Error> {
+    let neighbour = |address: Ipv4Addr, mac| {
+        NeighbourMessageBuilder::new().ifindex(device).destination(address.into()).link_layer_address(mac)
+    };
     match entry {
         Entry::Forwarding { mac, node } => {
-            let request = netlink.neighbours().add_bridge(device, mac).destination((*node).into());
-            request.flags(NeighbourFlags::Own).replace().execute().await
+            let entry = neighbour(*node, mac).family(AddressFamily::Bridge).flags(NeighbourFlags::Own);
+            netlink.neighbour().replace(entry.build()).execute().await
         }
         Entry::Neighbour { address, mac } => {
-            netlink
-                .neighbours()
-                .add(device, (*address).into())
-                .link_layer_address(mac)
-                .replace()
-                .execute()
-                .await
+            let entry = neighbour(*address, mac).family(AddressFamily::Inet);
+            netlink.neighbour().replace(entry.build()).execute().await
         }
         Entry::Route { destination, gateway } => {
-            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+            let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
                 .destination_prefix(destination.network(), destination.prefix_len())
                 .output_interface(device);
             let route = match gateway {

@@ -5,7 +5,6 @@
 //! silent one. Traefik then tries the next pod at once. This needs no API, which the same failure may have interrupted.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::ops::Range;
@@ -68,7 +67,7 @@ fn ping(address: Ipv4Addr) -> io::Result<UdpSocket> {
 }
 
 /// Watches the nodes with the pod ranges `peers` for ever. Their kernels answer, so a busy node does not look dead.
-pub async fn watch(peers: watch::Receiver<Vec<Ipv4Net>>) -> Infallible {
+pub async fn watch(peers: watch::Receiver<Vec<Ipv4Net>>) -> ! {
     let mut table = Table::new(Arc::default());
     let mut misses = Misses::default();
     loop {

@@ -4,12 +4,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, TokioSocket};
 use rustix::io::Errno;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
+/// From `linux/netlink.h`.
+const NETLINK_NETFILTER: i32 = 12;
 /// From `linux/netfilter/nfnetlink.h`.
 const NFNLGRP_NFTABLES: u32 = 7;
 
@@ -46,9 +47,9 @@ impl Monitor {
 
 /// Returns only an error.
 async fn watch(patterns: &[Vec<u8>], report: impl Fn()) -> io::Result<()> {
-    let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-    socket.socket_mut().bind_auto()?;
-    socket.socket_mut().add_membership(NFNLGRP_NFTABLES)?;
+    let socket = TokioSocket::new(NETLINK_NETFILTER)?;
+    socket.socket_ref().bind_auto()?;
+    socket.socket_ref().add_membership(NFNLGRP_NFTABLES)?;
     // Something may have changed before the subscription.
     report();
 

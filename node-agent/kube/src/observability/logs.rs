@@ -13,8 +13,8 @@ use axum::{Json, Router};
 use castrum_kube_api::logs::{CLUSTER_RESOURCE, LogList, LogQuery, NAMESPACE_RESOURCE};
 use futures_util::future::join_all;
 use itertools::Itertools as _;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::jiff::Timestamp;
 use kube::{Api, Client};
 use tokio_rustls::TlsConnector;
 

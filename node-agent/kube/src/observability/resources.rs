@@ -13,7 +13,7 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize, Serializer};
 
 pub use self::collector::Collector;

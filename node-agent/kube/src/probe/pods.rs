@@ -4,9 +4,9 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, anyhow};
 use castrum_kube_api::pods::is_ready;
-use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Event, Pod};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt};
 

@@ -106,7 +106,7 @@ mod tests {
     use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 
     use super::*;
-    use crate::tls::{direct_client, install_crypto_provider};
+    use crate::tls::direct_client;
 
     #[tokio::test]
     async fn requests_with_the_password_are_forwarded_with_their_length() {
@@ -119,7 +119,7 @@ mod tests {
         let upstream = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, registry).into_future());
 
-        install_crypto_provider();
+        castrum_tls::install_provider();
         let http = direct_client().build().unwrap();
         let gateway = Gateway::open(http.clone(), upstream).await.unwrap();
         let url = format!("http://{}/v2/", gateway.address);

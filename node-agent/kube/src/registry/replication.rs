@@ -152,14 +152,14 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::tls::{direct_client, install_crypto_provider};
+    use crate::tls::direct_client;
 
     fn storage(root: &TempDir) -> Storage {
         Storage { program: "docker-registry".into(), root: root.path().to_owned() }
     }
 
     async fn start() -> (TempDir, Writer) {
-        install_crypto_provider();
+        castrum_tls::install_provider();
         let root = tempfile::tempdir().unwrap();
         let writer = storage(&root).open(root.path()).await.expect("`make setup-test` installs the registry");
         (root, writer)

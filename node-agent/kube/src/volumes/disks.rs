@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use k8s_openapi::jiff;
 use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
 use rustix::mount::UnmountFlags;
 use strum::VariantArray;
@@ -270,7 +271,7 @@ pub fn is_in_use(name: &str) -> io::Result<bool> {
 }
 
 pub fn host_mounts() -> io::Result<String> {
-    Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
+    Ok(String::from_utf8_lossy_owned(fs::read("/proc/self/mountinfo")?))
 }
 
 /// Whether a line of `mountinfo` (proc(5)) is the kubelet's mount of the volume for a pod.

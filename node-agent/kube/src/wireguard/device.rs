@@ -146,7 +146,7 @@ impl Device {
     pub async fn ensure_link(&self, netlink: &Handle, mtu: u32) -> Result<u32> {
         let link = network::find_link(netlink, DEVICE).await?.context("the device is missing")?;
         if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&LinkAttribute::Mtu(mtu)) {
-            let settings = LinkUnspec::new_with_index(link.header.index).mtu(mtu).up();
+            let settings = LinkUnspec::new_with_ifindex(link.header.index).mtu(mtu).up();
             netlink.link().set(settings.build()).execute().await.context("failed to bring the device up")?;
         }
         Ok(link.header.index)

@@ -23,7 +23,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
-use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
+use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::rules::{SSH, UNDERLAY_PORTS};
 use super::topology::{Route, RouteKind};
@@ -62,7 +62,7 @@ pub(super) async fn check(
         let address = route.destination.addr();
         let query =
             RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(address, 32).source_prefix(source, 32);
-        let chosen = netlink.route().get(query.build()).execute().try_next().await;
+        let chosen = netlink.route().lookup(query.build())?.execute().try_next().await;
         ensure!(
             chosen.is_ok_and(|chosen| chosen
                 .is_some_and(|chosen| chosen.attributes.contains(&RouteAttribute::Oif(device)))),
@@ -83,7 +83,7 @@ async fn ensure_routes(
         routes.iter().map(|route| (route.destination, table(route.kind))).collect();
     let mut present = BTreeSet::new();
 
-    let request = netlink.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build());
+    let request = netlink.route().dump().match_family(AddressFamily::Inet);
     for message in request.execute().try_collect::<Vec<_>>().await? {
         let Some((destination, table, mtu)) = own_route(&message) else { continue };
         if destinations.contains(&(destination, table)) {
@@ -96,7 +96,7 @@ async fn ensure_routes(
     for route in
         routes.iter().filter(|route| !present.contains(&(route.destination, table(route.kind), route.mtu)))
     {
-        let mut builder = RouteMessageBuilder::<Ipv4Addr>::new()
+        let mut builder = RouteMessageBuilder::<Ipv4Addr>::new_static()
             .destination_prefix(route.destination.network(), route.destination.prefix_len())
             .output_interface(device)
             .table_id(table(route.kind))
@@ -109,7 +109,7 @@ async fn ensure_routes(
 
         let mut message = builder.build();
         message.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]));
-        netlink.route().add(message).replace().execute().await?;
+        netlink.route().replace(message).execute().await?;
     }
     Ok(())
 }
@@ -152,11 +152,11 @@ fn desired_rules(pod_cidr: Ipv4Net) -> Vec<RuleMessage> {
         message
     };
     let bypass = |priority, Port { number, protocol }| {
-        let ports = RulePortRange { start: number, end: number };
+        let ports = RulePortRange::new(number, number);
         let protocol = if protocol == Protocol::Tcp { IpProtocol::Tcp } else { IpProtocol::Udp };
         [RuleAttribute::SourcePortRange(ports), RuleAttribute::DestinationPortRange(ports)].map(|port| {
             // `lo` matches the node's own packets, and not those of pods.
-            let own = RuleAttribute::Iifname("lo".to_owned());
+            let own = RuleAttribute::IifName("lo".to_owned());
             rule(
                 priority,
                 RuleAction::Goto,
@@ -186,14 +186,13 @@ fn desired_rules(pod_cidr: Ipv4Net) -> Vec<RuleMessage> {
 }
 
 async fn ensure_rules(netlink: &Handle, pod_cidr: Ipv4Net) -> Result<()> {
-    let present: Vec<_> = netlink.rule().get(IpVersion::V4).execute().try_collect().await?;
+    let present: Vec<_> =
+        netlink.rule().dump().match_family(AddressFamily::Inet).execute().try_collect().await?;
     for rule in desired_rules(pod_cidr) {
         let is_same =
             |other: &RuleMessage| rule.attributes.iter().all(|wanted| other.attributes.contains(wanted));
         if !present.iter().any(is_same) {
-            let mut request = netlink.rule().add();
-            *request.message_mut() = rule;
-            request.execute().await?;
+            netlink.rule().add(rule).execute().await?;
         }
     }
     Ok(())

@@ -48,7 +48,7 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         body: Value,
     ) -> Result<Object<A::Type>, Failure> {
         let existing = self.existing(object_type).find(|object| object.name == name);
-        let mut labels = existing.map(|object| object.labels.clone()).unwrap_or_default();
+        let mut labels = existing.map_or_default(|object| object.labels.clone());
         labels.extend(self.api.site().labels(self.path, name));
         let desired = DesiredObject { object_type, name: name.to_owned(), labels, body };
         let object = match existing {

@@ -122,7 +122,7 @@ fn split_line(line: &str) -> Result<Option<(String, Vec<String>)>, String> {
     let end = line.find(|c: char| c.is_ascii_whitespace() || c == '=').unwrap_or(line.len());
     let (keyword, rest) = line.split_at(end);
     let rest = rest.trim_start();
-    let rest = rest.strip_prefix('=').unwrap_or(rest);
+    let rest = rest.trim_prefix('=');
     let rest = rest.trim_start();
     // The shell parses a command, so its quotes and spaces are kept.
     let is_command = keyword.to_ascii_lowercase().ends_with("command") && !rest.is_empty();

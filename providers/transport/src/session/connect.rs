@@ -10,7 +10,7 @@ use castrum_model::trust::HOST_KEY_PROOF_FILE;
 use futures_util::FutureExt as _;
 use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
 use russh::keys::{PublicKey, PublicKeyOrCertificate};
-use russh::{Channel, Preferred, cipher, compression};
+use russh::{Channel, cipher, compression};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -73,12 +73,8 @@ impl client::Handler for Client {
     type Error = russh::Error;
 
     async fn check_server_key(&mut self, presented: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
-        let key = presented.public_key();
-        if let Some(accepted) = self.info.host_key.get() {
-            return Ok(accepted.key_data() == key.key_data());
-        }
         match self.check.check(presented) {
-            Ok(()) => Ok(self.info.host_key.set(key).is_ok()),
+            Ok(()) => Ok(self.info.host_key.set(presented.public_key()).is_ok()),
             Err(refusal) => {
                 *self.info.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
                 Ok(false)
@@ -323,13 +319,20 @@ async fn open_hop(
     let client = Client { check, info: info.clone(), _alive: alive };
     let handshake_error = |source| {
         let refusal = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
-        refusal.unwrap_or_else(|| SshError::Handshake { address: address.clone(), source })
+        let address = address.clone();
+        refusal.unwrap_or_else(|| match source {
+            // The only key that `russh` refuses without asking `Client`.
+            russh::Error::UnknownKey => {
+                SshError::HostCertificate { address, reason: "it is a user certificate".to_owned() }
+            }
+            source => SshError::Handshake { address, source },
+        })
     };
     let mut handle = client::connect_stream(config, stream, client).await.map_err(handshake_error)?;
 
     phase.send_replace(Phase::Authenticating { user: user.clone(), address: address.clone() });
     authenticate(&mut handle, &address, &user, &hop.auth).await?;
-    let host_key = info.host_key.get().cloned().ok_or_else(|| handshake_error(russh::Error::UnknownKey))?;
+    let host_key = info.host_key.get().cloned().ok_or_else(|| handshake_error(russh::Error::Inconsistent))?;
     Ok(Session(Arc::new(Inner { abort, handle, info, closed, address, user, host_key, _via: via })))
 }
 
@@ -362,21 +365,17 @@ async fn connect_to_any(mut addresses: Vec<SocketAddr>) -> io::Result<TcpStream>
 }
 
 fn protocol_config(check: &HostKeyCheck) -> client::Config {
-    client::Config {
-        preferred: Preferred {
-            key: check.algorithms().into(),
-            host_key_certificates: check.certificate_algorithms().into(),
-            // Disable compression, because large payloads are already compressed.
-            compression: (&[compression::NONE]).into(),
-            cipher: CIPHERS.into(),
-            ..Preferred::DEFAULT
-        },
-        keepalive_interval: Some(KEEPALIVE),
-        keepalive_max: KEEPALIVES_MISSED,
-        inactivity_timeout: Some(INACTIVITY_TIMEOUT),
-        nodelay: true,
-        ..client::Config::default()
-    }
+    let mut config = client::Config::default();
+    config.preferred.key = check.algorithms().into();
+    config.preferred.host_key_certificates = check.certificate_algorithms().into();
+    // Disable compression, because large payloads are already compressed.
+    config.preferred.compression = (&[compression::NONE]).into();
+    config.preferred.cipher = CIPHERS.into();
+    config.keepalive_interval = Some(KEEPALIVE);
+    config.keepalive_max = KEEPALIVES_MISSED;
+    config.inactivity_timeout = Some(INACTIVITY_TIMEOUT);
+    config.nodelay = true;
+    config
 }
 
 /// Reads and verifies the host's proof of its key if `policy` requires one, before the caller receives the session.

@@ -171,11 +171,32 @@ async fn rsa_user_keys_work_in_every_format_and_rsa_host_keys_with_both_hashes()
     }
 }
 
+/// Each algorithm depends on a feature of `russh`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hosts_that_offer_only_one_algorithm_are_reached() {
+    for config in [
+        "Ciphers aes256-gcm@openssh.com",
+        "Ciphers chacha20-poly1305@openssh.com",
+        "Ciphers aes128-ctr",
+        "KexAlgorithms diffie-hellman-group14-sha256",
+    ] {
+        let server = Server::with(&Setup { config: format!("{config}\n"), ..Setup::default() });
+        let result = login(&server, "", server.auth()).await;
+        assert!(result.is_ok(), "{config}: {result:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_certificates_work_with_key_files_and_agent_keys() {
+    for algorithm in ["ed25519", "ecdsa", "rsa"] {
+        log_in_with_certificate(algorithm).await;
+    }
+}
+
+async fn log_in_with_certificate(algorithm: &str) {
     let server = Server::start();
     let ca = &server.client;
-    let key = KeyPair::new(server.path("key"), "ed25519", "");
+    let key = KeyPair::new(server.path("key"), algorithm, "");
     let agent = Agent::with(&[&key]);
     std::fs::write(server.path("authorized_keys"), format!("cert-authority {}", ca.public_line())).unwrap();
     let public = server.path("key.pub");

@@ -381,7 +381,7 @@ fn sockets_to(port: u16) -> usize {
     let ours: Vec<String> = std::fs::read_dir("/proc/self/fd")
         .unwrap()
         .filter_map(|fd| std::fs::read_link(fd.unwrap().path()).ok())
-        .filter_map(|link| Some(link.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()))
+        .filter_map(|link| Some(link.to_str()?.strip_circumfix("socket:[", ']')?.to_owned()))
         .collect();
     let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
     let remote = format!(":{port:04X}");

@@ -5,8 +5,6 @@
 //! Emulated instances do not boot. Tests that need a whole cluster therefore simulate its nodes
 //! (`castrum_tests::cloud::HybridProvider`), and keep all other resources in the emulator.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 mod access;
 mod api_faults;
 mod commands;

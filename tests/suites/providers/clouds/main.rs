@@ -1,8 +1,6 @@
 //! The tests that every cloud provider must pass, named `CLOUD::TEST`. Each test starts an emulator of its own, and runs
 //! the provider's executable against it. docs/testing.md describes the emulators.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 mod access;
 mod add_ons;
 mod commands;

@@ -55,7 +55,7 @@ pub fn cli() -> String {
             let mut names: Vec<_> = arg.get_short().iter().map(|short| format!("-{short}")).collect();
             names.push(arg.to_string());
             names.extend(arg.get_visible_aliases().iter().flatten().map(|alias| format!("--{alias}")));
-            let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+            let mut help = arg.get_help().map_or_default(ToString::to_string);
             let values = arg.get_possible_values();
             if !values.is_empty() {
                 let values = code_list(values.into_iter().map(|value| value.get_name().to_owned()));
@@ -81,7 +81,7 @@ pub fn cli() -> String {
         {
             let path = format!("{name} {}", child.get_name());
             let link = format!("[{}](#{})", child.get_name(), path.replace(' ', "-"));
-            rows.push([link, child.get_about().map(ToString::to_string).unwrap_or_default()]);
+            rows.push([link, child.get_about().map_or_default(ToString::to_string)]);
             children.push((path, child.clone()));
         }
         if !rows.is_empty() {

@@ -195,7 +195,7 @@ fn read_text(
         if !is_text && text.starts_with(['[', '{', '"', '\'']) {
             return tree::build(source, diagnostics);
         }
-        let style = if is_text { ScalarStyle::DoubleQuoted } else { ScalarStyle::Plain };
+        let style = if is_text { ScalarStyle::double_quoted() } else { ScalarStyle::plain() };
         Some(Node { span: Span { start: 0, end: source.text.len() }, kind: Kind::Scalar(text.into(), style) })
     })?;
     Some(Entry { key: name.into(), key_span: value.span, value })
@@ -288,7 +288,7 @@ impl<'a> Expander<'a> {
         }
 
         expanded.push_str(rest);
-        Some(Node { span, kind: Kind::Scalar(expanded.into(), ScalarStyle::DoubleQuoted) })
+        Some(Node { span, kind: Kind::Scalar(expanded.into(), ScalarStyle::double_quoted()) })
     }
 
     /// Looks up the variable that the scalar at `span` refers to. `None` if an error was reported.

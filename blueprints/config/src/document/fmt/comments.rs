@@ -80,7 +80,7 @@ pub(super) fn comments(source: &Source) -> Vec<Comment> {
     let options = options! { emit_comments: true, max_buffered_comment_events: MAX_COMMENTS + 2 };
     let events = Parser::new_from_str_with_options(&source.text, options).map_while(Result::ok);
     let comment = |(event, range): (Event<'_>, serde_saphyr::granit_parser::Span)| match event {
-        Event::Comment(text, _) => {
+        Event::Comment { value: text, .. } => {
             let text = format!("#{}", text.trim_end());
             Some(Comment { start: range.byte_range()?.start, text })
         }
@@ -223,7 +223,7 @@ fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) ->
     }
     let before = source.text.get(..start).unwrap_or("");
     let mut before = without_comments(before, comments);
-    if let Kind::Scalar(_, ScalarStyle::Literal | ScalarStyle::Folded) = item.kind {
+    if let Kind::Scalar(_, ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. }) = item.kind {
         // Step back over the `|` or `>` and any comment, which the parser's span leaves out.
         before = without_comments(before.trim_end_matches(|c: char| !c.is_whitespace()), comments);
     }

@@ -252,12 +252,12 @@ impl<'a> Emitter<'a> {
     }
 
     fn scalar(&self, item: &Item<'_>, text: &str, style: ScalarStyle, indent: usize) -> String {
-        if matches!(style, ScalarStyle::Literal | ScalarStyle::Folded)
+        if matches!(style, ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. })
             && let Some(block) = block_scalar(text, indent + 2)
         {
             return block;
         }
-        if item.key.is_some() && text.is_empty() && style == ScalarStyle::Plain {
+        if item.key.is_some() && text.is_empty() && matches!(style, ScalarStyle::Plain { .. }) {
             return String::new();
         }
         self.one_line(item.node, text, style)
@@ -266,7 +266,7 @@ impl<'a> Emitter<'a> {
     /// Returns a single-line scalar as it is in the source, and any other scalar in double quotes.
     fn one_line(&self, node: &Node, text: &str, style: ScalarStyle) -> String {
         let written = self.source.slice(node.span);
-        let in_place = !matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
+        let in_place = !matches!(style, ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. });
         match (in_place, written) {
             (true, "") => "null".to_owned(),
             (true, written) if !written.contains(['\n', '\r']) => written.to_owned(),
@@ -285,7 +285,7 @@ fn inner_shape(shape: Option<&Shape>, key: &str) -> Option<&'static Shape> {
 
 /// Formats multi-line text as a literal block. Returns `None` if that would not preserve its whitespace.
 fn block_scalar(text: &str, indent: usize) -> Option<String> {
-    let body = text.strip_suffix('\n').unwrap_or(text);
+    let body = text.trim_suffix('\n');
     let safe = |c: char| c == '\n' || c == '\t' || !is_unprintable(c);
     if body.is_empty() || body.ends_with('\n') || !body.chars().all(safe) {
         return None;

@@ -452,7 +452,7 @@ fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> Can
         .filter(|period| period.content == update.content)
         .map(|period| context.bake_end(period.since));
     // For an unreachable node, only the time until its last heartbeat counts.
-    let last_seen = node_state.last_heartbeat().map(|heartbeat| heartbeat.at).unwrap_or_default();
+    let last_seen = node_state.last_heartbeat().map_or_default(|heartbeat| heartbeat.at);
     let until = if node_state.heartbeat.is_some() { context.now } else { last_seen };
 
     match passes_at {

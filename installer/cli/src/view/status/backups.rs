@@ -18,7 +18,7 @@ pub(super) fn backup_section(text: &mut Text, health: &BackupHealth) {
             let times: Vec<_> = health.subjects.iter().filter_map(|subject| subject.last_backup).collect();
             let verified = health.subjects.iter().filter(|subject| subject.last_verified.is_some()).count();
             let oldest = times.iter().min().and_then(|at| age(*at, text.opts.now));
-            let within = oldest.map(|age| format!(" within the last {age}")).unwrap_or_default();
+            let within = oldest.map_or_default(|age| format!(" within the last {age}"));
             format!("{bucket}: {} of {total} backed up{within}; {verified} verified by a restore", times.len())
         }
     };

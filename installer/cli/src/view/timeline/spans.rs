@@ -69,7 +69,7 @@ impl Reader {
     }
 
     fn begin(&mut self, id: &StepId, at: Timestamp) {
-        let lane = id.node().map(String::from).unwrap_or_default();
+        let lane = id.node().map_or_default(String::from);
         // Omit the node name from the label where possible, because the lane already shows it.
         let (kind, label) = match id {
             StepId::Ensure { .. } if !lane.is_empty() => (Kind::Machine, "machine".to_owned()),

@@ -252,7 +252,7 @@ pub(crate) fn choose_stored(
             && restore.supersedes(chosen)
         {
             chosen = listing.backups.iter().find(|backup| restore.is_from(backup));
-            notifier.note(&chosen.map(defect_warning).unwrap_or_default());
+            notifier.note(&chosen.map_or_default(defect_warning));
             let cause = format!(
                 "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
                  choose with `castrum backup restore NAME`",

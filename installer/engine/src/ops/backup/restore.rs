@@ -249,7 +249,7 @@ async fn restore_observed(
         state_changes.push(StateChange::RaiseBackupEpoch(epoch));
     }
 
-    let confirmed_lost = recovery.map(|recovery| recovery.loss.unreachable.clone()).unwrap_or_default();
+    let confirmed_lost = recovery.map_or_default(|recovery| recovery.loss.unreachable.clone());
     let intent = Intent { goal: Goal::Restore, confirmed_lost, next, state_changes, ..Intent::default() };
     let checked = checked_plan(operation, intent).await?;
     let plan = checked.plan();

@@ -9,7 +9,6 @@ mod repair;
 mod scaling;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 
 use castrum_kube_api::backups::BackupProblem;
 use castrum_model::names::NodeName;
@@ -312,7 +311,7 @@ impl Watch {
                 Box::pin(self.autoscaler.await_further_demand(context)).await;
                 preempter.cancel();
             }
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
 
         let result = tokio::select! {

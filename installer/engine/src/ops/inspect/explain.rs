@@ -66,7 +66,7 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
         description: schema
             .description()
             .unwrap_or_else(|| format!("The {scope} settings of provider `{provider}`.")),
-        example: schema.example().map(|example| format!("{key}: {example}")).unwrap_or_default(),
+        example: schema.example().map_or_default(|example| format!("{key}: {example}")),
         allowed: schema.bounds(),
         fields: nested_fields(schema),
         ..Explanation::default()
@@ -100,12 +100,9 @@ pub fn explain_stack_setting(path: &str) -> Option<Explanation> {
         kind: schema.map_or_else(|| setting.type_name(), Schema::kind),
         default: Some(setting.default.to_string()),
         description: setting.description.trim().to_owned(),
-        example: schema
-            .and_then(Schema::example)
-            .map(|example| format!("{name}: {example}"))
-            .unwrap_or_default(),
+        example: schema.and_then(Schema::example).map_or_default(|example| format!("{name}: {example}")),
         allowed: schema.and_then(Schema::bounds),
-        fields: schema.map(nested_fields).unwrap_or_default(),
+        fields: schema.map_or_default(nested_fields),
         ..Explanation::default()
     })
 }

@@ -8,7 +8,7 @@ use castrum_software::kubernetes::logs;
 use castrum_software::kubernetes::scope::{Permission, may};
 use castrum_state::text::clean;
 use futures_util::future::try_join_all;
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 
 use crate::access::master_command::Masters;
 use crate::access::user::UserAccess;

@@ -75,7 +75,7 @@ impl Inspection {
         // A smaller skew may be the delay of a heartbeat.
         let skews = check_clock_skew(&self.preview.observed, false);
         if let Some(skew) = skews.iter().find(|skew| skew.severity == Severity::Error) {
-            let node = skew.peer.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
+            let node = skew.peer.as_ref().map_or_default(|node| format!("{node}: "));
             text.extend(["warning: ", node.as_str(), skew.message.as_str(), "; ", skew.hint.as_str(), "\n"]);
         }
 

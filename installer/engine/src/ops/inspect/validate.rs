@@ -15,7 +15,7 @@ pub async fn validate_remote_charts(context: &mut Context) -> Result<(), Error> 
         return Ok(());
     }
 
-    let pins = context.record()?.map(|record| record.pins.software).unwrap_or_default();
+    let pins = context.record()?.map_or_default(|record| record.pins.software);
     match Software::load(context, pins).await {
         Err(error) if error.class == ErrorClass::Other => {
             let message = format!(

@@ -98,7 +98,7 @@ pub async fn describe_package(
         managed: managed.into_iter().cloned().collect(),
         images: package.images.iter().map(|recipe| recipe.name.clone()).collect(),
         secrets: package.secrets.clone(),
-        add_on: package.add_on.as_ref().map(describe_add_on).unwrap_or_default(),
+        add_on: package.add_on.as_ref().map_or_default(describe_add_on),
     })
 }
 
@@ -150,7 +150,7 @@ async fn load(
     let location = locate(declared, reference)?;
     if let Location::Remote { url, name } = &location {
         let cache = cache()?;
-        let stack = declared.map(|declared| declared.blueprint.stack.clone()).unwrap_or_default();
+        let stack = declared.map_or_default(|declared| declared.blueprint.stack.clone());
         let login = declared
             .map_or(Ok(None), |declared| Login::for_url(declared.blueprint, declared.base_dir, url))?;
         let digest = Repository { url, login }.pull(&cache, &stack, name, version).await?;

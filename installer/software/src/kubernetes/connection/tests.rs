@@ -93,7 +93,8 @@ async fn kind_that_is_not_served_has_no_objects() {
     let nodes = stub.client.all::<Node>();
 
     assert!(nodes.find("../a b").await.unwrap().is_none());
-    assert_eq!(stub.targets(), ["/api/v1/nodes/..%2Fa%20b"]);
+    assert!(nodes.find("system:a b?").await.unwrap().is_none());
+    assert_eq!(stub.targets(), ["/api/v1/nodes/system:a%20b%3F"]);
     assert_eq!(nodes.list_all().await.unwrap().len(), 0);
     nodes.remove("a").await.unwrap();
 }

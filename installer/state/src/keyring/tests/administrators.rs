@@ -1,5 +1,6 @@
 //! Keyrings for administrators, with keys from `age-keygen` and `ssh-keygen`. The `age` program judges who can read them.
 
+use std::assert_matches;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -125,7 +126,7 @@ fn adding_rotates_nothing_and_removing_replaces_the_key_and_begins_a_rotation() 
     assert!(!team.shell("age -d -i kept keyring").status.success(), "the old identity opens the new keyring");
 
     let again = team.set("ada", &["ada"]);
-    assert!(matches!(again, Err(KeyringError::Keys(IssueError::RotationInProgress))), "{again:?}");
+    assert_matches!(again, Err(KeyringError::Keys(IssueError::RotationInProgress)));
 }
 
 #[test]

@@ -65,7 +65,7 @@ struct JoiningNode {
 
 impl JoiningNode {
     fn new() -> Self {
-        Self { key: KeyPair::generate().expect("a key") }
+        Self { key: KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key") }
     }
 
     fn csr(&self) -> Vec<u8> {

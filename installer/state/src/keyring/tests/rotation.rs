@@ -1,5 +1,7 @@
 //! Tests certificate renewal and key rotation.
 
+use std::assert_matches;
+
 use castrum_model::keys::RotationStage;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
@@ -70,7 +72,7 @@ fn renewal_is_refused_unless_the_stored_key_is_the_enrolled_key() {
         keyring.contents.enrollments.get_mut(&name("masters-1")).and_then(|record| record.key.as_mut());
     record.expect("a key").public_key = other;
     let refused = keyring.renew(&identity("masters-1"), 365 * DAY, NOW, &rng());
-    assert!(matches!(refused, Err(EnrollError::NotEnrolled(_))), "{refused:?}");
+    assert_matches!(refused, Err(EnrollError::NotEnrolled(_)));
 }
 
 #[test]
@@ -105,10 +107,7 @@ fn old_keys_are_untrusted_after_all_rotation_stages() {
     assert!(matches!(refused, Err(IssueError::NotReissued(_))), "no node has a certificate from the new CA");
     let after = keyring.renew(&identity("masters-1"), 365 * DAY, NOW + DAY, &rng()).expect("a certificate");
     let refused = keyring.advance_rotation(RotationStage::Reissue, &both());
-    assert!(
-        matches!(&refused, Err(IssueError::NotReissued(node)) if *node == name("agents-1")),
-        "{refused:?}"
-    );
+    assert_matches!(&refused, Err(IssueError::NotReissued(node)) if *node == name("agents-1"));
     assert_eq!(keyring.stage(), RotationStage::Reissue, "a refusal changes nothing");
     keyring.renew(&identity("agents-1"), 365 * DAY, NOW + DAY, &rng()).expect("a certificate");
     keyring.advance_rotation(RotationStage::Reissue, &both()).expect("advanced");

@@ -12,6 +12,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use itertools::Itertools as _;
+use k8s_openapi::jiff;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use tokio::time::sleep;

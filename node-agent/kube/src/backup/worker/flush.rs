@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::Result;
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 
 use super::pods::Pods;
 use super::protocol::FileLocation;

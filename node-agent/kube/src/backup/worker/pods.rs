@@ -105,7 +105,7 @@ fn kubelet_mounts(mountinfo: &str) -> impl Iterator<Item = KubeletMount<'_>> {
         let path = line.split(' ').nth(4)?;
         let (pod, rest) = path.split_once("/volumes/kubernetes.io~")?;
         let (plugin, volume) = rest.split_once('/')?;
-        let volume = volume.strip_suffix("/mount").unwrap_or(volume);
+        let volume = volume.trim_suffix("/mount");
         let mount = KubeletMount { line, path, pod_uid: pod.rsplit('/').next()?, volume };
         (!EPHEMERAL_PLUGINS.contains(&plugin)).then_some(mount)
     })

@@ -1,7 +1,6 @@
 //! Temporary directories. A sweep deletes every one that is not in use, so a crash needs no cleanup of its own.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -87,7 +86,7 @@ pub fn is_in_use(path: &Path) -> bool {
     in_use().contains(path)
 }
 
-pub async fn keep_sweeping(parents: &[PathBuf]) -> Infallible {
+pub async fn keep_sweeping(parents: &[PathBuf]) -> ! {
     loop {
         sweep(parents).await;
         let _ = timeout(SWEEP_INTERVAL, RELEASED.notified()).await;

@@ -8,10 +8,10 @@ use castrum_kube_api::faults::SERVICE_LABEL;
 use castrum_kube_api::hosts::ANY_HOST;
 use castrum_kube_api::https::{CERTIFICATE_ANNOTATION, REDIRECT_ANNOTATION, unsupported_name};
 use itertools::Itertools as _;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use k8s_openapi::jiff::Timestamp;
 use serde_json::{from_value, json};
 
 use super::{CHALLENGE_PATH, CHALLENGE_PORT, Challenge, Config, Desired, Host, NAMESPACE};

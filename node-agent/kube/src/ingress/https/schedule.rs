@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use castrum_kube_api::https::{HostProblem, is_lets_encrypt};
 use itertools::Itertools as _;
-use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::Host;

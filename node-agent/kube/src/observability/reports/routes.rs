@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use castrum_kube_api::ingress::{PROBLEMS_NAME, problem_key, recorded_problem};
 use http::StatusCode;
 use itertools::Itertools as _;
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kube::client::Body;
 use serde::{Deserialize, Serialize};
@@ -141,7 +141,7 @@ pub async fn reports(sources: &Sources, namespace: Option<&str>) -> Result<Vec<R
 
 /// Empty if the API does not serve the kind.
 async fn list(client: &Client, kind: &RouteKind, namespace: Option<&str>) -> Result<Vec<Route>> {
-    let scope = namespace.map(|namespace| format!("/namespaces/{namespace}")).unwrap_or_default();
+    let scope = namespace.map_or_default(|namespace| format!("/namespaces/{namespace}"));
     let path = format!("/apis/{}{scope}/{}", kind.api_version, kind.plural);
     let response = client.send(http::Request::get(path).body(Body::empty())?).await?;
 

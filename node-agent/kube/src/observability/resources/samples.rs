@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use jiff::Timestamp;
+use k8s_openapi::jiff::Timestamp;
 
 /// A shorter time since a container's start would show only the burst of its start.
 const MIN_FIRST_WINDOW: Duration = Duration::from_secs(10);

@@ -13,6 +13,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use http::StatusCode;
 use http::header::{ACCEPT, CONTENT_LENGTH};
+use k8s_openapi::jiff;
 use oci_client::errors::OciDistributionError;
 use serde::{Deserialize, Serialize};
 use tokio::fs::File;

@@ -1,6 +1,5 @@
 //! Accepts the connections to the push port.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,7 +108,7 @@ async fn serve(
     let service = service_fn(move |request: http::Request<Incoming>| {
         let response =
             Arc::clone(&server).respond(Arc::clone(&connection), certified.clone(), request.map(Body::new));
-        async move { Ok::<_, Infallible>(response.await.into_response()) }
+        async move { Ok::<_, !>(response.await.into_response()) }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_BYTES);

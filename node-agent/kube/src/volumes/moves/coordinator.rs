@@ -10,6 +10,7 @@ use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use castrum_kube_api::pods::{is_live, is_ready, node_name};
 use castrum_kube_api::scheduling::blocking_budget;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use k8s_openapi::jiff;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::protocol::{NodeHealth, Observation, next_progress};

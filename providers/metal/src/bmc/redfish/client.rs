@@ -185,7 +185,7 @@ impl Client {
             path: response.url().path().to_owned(),
             status: response.status(),
             headers: response.headers().clone(),
-            body: String::from_utf8_lossy(&bytes).into_owned(),
+            body: String::from_utf8_lossy_owned(bytes),
         })
     }
 
@@ -195,7 +195,7 @@ impl Client {
         }
         self.verifier.take_rejection().unwrap_or_else(|| {
             let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-            Failure::transient(causes.last().map(ToString::to_string).unwrap_or_default())
+            Failure::transient(causes.last().map_or_default(ToString::to_string))
                 .with_hint("check `bmc.url`, and that this machine can reach the BMC")
         })
     }
@@ -274,5 +274,5 @@ impl Reply {
 
 /// Formats the BMC's explanation for the end of a one-line message.
 fn as_suffix(explanation: Option<String>) -> String {
-    explanation.map(|text| format!(": {}", text.replace(char::is_control, " "))).unwrap_or_default()
+    explanation.map_or_default(|text| format!(": {}", text.replace(char::is_control, " ")))
 }

@@ -102,7 +102,7 @@ pub(super) fn cause_message(cause: &RootCause) -> String {
         0..=3 => cause.nodes.join(", "),
         count => format!("{count} nodes"),
     };
-    let log = cause.log.as_ref().map(|line| format!("; log: {line}")).unwrap_or_default();
+    let log = cause.log.as_ref().map_or_default(|line| format!("; log: {line}"));
     clean(&format!("{}{log}; run `{}`", cause.describe(&nodes), cause.next))
 }
 

@@ -1,8 +1,7 @@
-// extract.js PACKAGE_DIR GROUP...: prints the operations of these groups in an Azure SDK package as JSON, with the mappers
+// extract.mjs PACKAGE_DIR GROUP...: prints the operations of these groups in an Azure SDK package as JSON, with the mappers
 // (schemas) that they use. The operation specs are not exported, so they are cut out of the generated source.
-"use strict";
-const fs = require("fs");
-const vm = require("vm");
+import fs from "node:fs";
+import vm from "node:vm";
 
 const [root, ...groups] = process.argv.slice(2);
 const source = ["dist/esm", "dist-esm/src"].map((dir) => `${root}/${dir}`).find(fs.existsSync);
