@@ -132,7 +132,7 @@ impl Cloud for Aws {
     }
 
     fn variables(&self) -> Vec<(&'static str, String)> {
-        vec![("region", self.ec2.config().region().map(ToString::to_string).unwrap_or_default())]
+        vec![("region", self.ec2.config().region().map_or_default(ToString::to_string))]
     }
 
     /// Each zone has a public and a private subnet.

@@ -47,7 +47,7 @@ pub fn of_response(operation: &str, status: u16, body: &Value) -> Failure {
     let mut fields = body.as_object().into_iter().flatten();
     let (code, message) = match fields.find_map(|(key, field)| Some((key, parse::<Fault>(field).ok()?))) {
         Some((key, fault)) => (fault.code.unwrap_or_else(|| key.clone()), fault.message),
-        None => (String::new(), parse::<Fault>(body).map(|fault| fault.message).unwrap_or_default()),
+        None => (String::new(), parse::<Fault>(body).map_or_default(|fault| fault.message)),
     };
     let code = match status {
         403 | 413 if message.to_lowercase().contains("quota") => "OverQuota",
