@@ -48,8 +48,10 @@ class GoogleCloud(Scenarios, Traffic, Fake):
         self.check_refusal = None
 
     def handle(self, request):
+        # The metadata server marks its answers, and clients refuse those without the mark.
+        headers = {"Metadata-Flavor": "Google"} if request.path.startswith("/computeMetadata/") else {}
         try:
-            return Response(200, self.route(request, unquote(request.path)))
+            return Response(200, self.route(request, unquote(request.path)), headers)
         except ApiError as error:
             return Response(error.status, error.body(), {"Retry-After": "1"} if error.reason == "rateLimitExceeded" else {})
 
