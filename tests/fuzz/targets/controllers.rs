@@ -62,7 +62,7 @@ use castrum_kube_api::quantity::parse_millis;
 use castrum_kube_api::tolerant::DepthLimit;
 use castrum_model::names::Digest;
 use decode::Decoder;
-use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use middlewares::growth::Growth;
 use middlewares::schema::Definition;
