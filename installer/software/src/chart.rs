@@ -274,6 +274,7 @@ pub fn parse_document<T: DeserializeOwned>(document: &str) -> Result<T, String> 
 pub(crate) fn parse_untrusted_document(document: &str) -> Result<Value, String> {
     let mut budget = serde_saphyr::Budget::default();
     budget.max_aliases = 0;
+    budget.max_nodes = 250_000;
     parse_within(document, Some(budget))
 }
 
