@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 
 use super::{install, printed};
-use crate::world::{APPLY_TIMEOUT, RunOutput, Scenario, TestCluster, run_scenarios, scenario, teardown};
+use crate::world::{
+    APPLY_TIMEOUT, RunOutput, Scenario, TestCluster, poll_until, run_scenarios, scenario, teardown,
+};
 
 const IMAGE: &str = "castrum.internal/system:1";
 const REFUSED: i32 = 24;
@@ -130,7 +132,13 @@ fn node_that_got_a_volume_after_approval_is_not_deleted(world: &TestCluster) {
     late["spec"]["template"]["spec"]["tolerations"] =
         json!([{ "key": "node.kubernetes.io/unschedulable", "operator": "Exists" }]);
     world.apply_object(&late);
-    world.await_field("pvc/data-late-0", "{.status.phase}", "Bound");
+    // A cordoned node gets no volume, and each round of the drain undoes the administrator's `uncordon`.
+    poll_until(APPLY_TIMEOUT, "a volume on the draining node", || {
+        world.kubectl(&["uncordon", "agents-1"]);
+        let phase =
+            world.kubectl(&["get", "pvc/data-late-0", "--ignore-not-found", "-ojsonpath={.status.phase}"]);
+        if phase == "Bound" { Ok(()) } else { Err(phase) }
+    });
     world.kubectl(&["delete", "statefulset/late", "poddisruptionbudget/hold"]);
 
     assert_ran(
