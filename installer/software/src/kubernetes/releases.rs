@@ -514,7 +514,8 @@ mod tests {
         let aliases = "a: &a [x, x]\nb: [*a, *a]\n";
         assert_eq!(parse_objects(aliases).len(), 1);
 
-        let manifest = format!("{aliases}---\na:\n{}x\n---\nkind: Plain\n", "- ".repeat(10_000));
+        let (deep, wide) = ("- ".repeat(10_000), "0,".repeat(250_000));
+        let manifest = format!("{aliases}---\na:\n{deep}x\n---\na: [{wide}]\n---\nkind: Plain\n");
         assert_eq!(parse_with(&manifest, parse_untrusted_document), [json!({ "kind": "Plain" })]);
     }
 }
