@@ -55,6 +55,8 @@ fn run_faults(world: &TestCluster) {
         // A repair may have replaced a machine, and its disk with it.
         world.attach_data_disks();
         await_healthy(world);
+        // Attaching a disk restarts the node, and `status` does not wait for the app's pods.
+        workloads::await_ingress(world);
 
         print_uncaptured(format!("chaos: seed {seed}, fault {number} at {:.0}: {fault:?}", Timestamp::now()));
         all_traffic.push(survive(world, &fault));
