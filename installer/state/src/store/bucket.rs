@@ -202,7 +202,8 @@ fn build(
             if let Some(region) = &state.region {
                 s3 = s3.with_region(region);
             }
-            let s3 = s3.with_conditional_put(S3ConditionalPut::ETagMatch);
+            // Not every compatible store can delete in bulk.
+            let s3 = s3.with_conditional_put(S3ConditionalPut::ETagMatch).with_disable_bulk_delete(true);
             Arc::new(s3.with_client_options(client).with_retry(retry).build()?)
         }
         ObjectStoreKind::Gcs => {
@@ -213,6 +214,8 @@ fn build(
             if let Some(endpoint) = &state.endpoint {
                 gcs = gcs.with_config(GoogleConfigKey::BaseUrl, endpoint);
             }
+            // Bulk deletion uses the JSON API, and every other request the XML API.
+            let gcs = gcs.with_disable_bulk_delete(true);
             Arc::new(gcs.with_client_options(client).with_retry(retry).build()?)
         }
         ObjectStoreKind::Azure => {

@@ -107,7 +107,9 @@ fn client(settings: &BackupSettings, secret: &str, timeout: Duration) -> Result<
             if let Some(endpoint) = endpoint {
                 gcs = gcs.with_base_url(endpoint);
             }
-            let built = gcs.with_bucket_name(name).with_client_options(options).with_retry(retry).build();
+            // Bulk deletion uses the JSON API, and every other request the XML API.
+            let gcs = gcs.with_bucket_name(name).with_disable_bulk_delete(true);
+            let built = gcs.with_client_options(options).with_retry(retry).build();
             Ok(Arc::new(built.map_err(|error| unusable(error, credential::GCS_FORMAT))?))
         }
         ("az", name, _) => {
