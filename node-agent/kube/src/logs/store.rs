@@ -1,4 +1,4 @@
-//! The files of the collected logs: `NODE/SOURCE/ID.jsonl`, with one [`Record`](super::decode::Record) per line.
+//! The files of the collected logs: `NODE/SOURCE/ID.jsonl`, with one [`Record`] per line.
 //!
 //! A container's source is `pod/NAMESPACE/POD/CONTAINER`. Pruning descends into the largest directory at each level, so a
 //! noisy node, namespace, pod or container loses its own oldest lines before any of its siblings does.
