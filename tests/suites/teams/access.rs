@@ -116,11 +116,15 @@ impl<'a> Builder<'a> {
         curl(self.user.world, &[&args, more].concat())
     }
 
-    /// Runs the image in the namespace of the user's context.
+    /// Runs the image on the agent, in the namespace of the user's context.
+    ///
+    /// The scheduler could otherwise choose a master that was just cut off, because its Node is still `Ready`.
     #[track_caller]
     pub fn assert_runs(&self, image: &str) {
         let mut job = job("pushed", image, "busybox cat /origin");
-        job["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = json!("Always");
+        let pod = &mut job["spec"]["template"]["spec"];
+        pod["containers"][0]["imagePullPolicy"] = json!("Always");
+        pod["nodeSelector"] = json!({ "kubernetes.io/hostname": "agents-1" });
         self.user.kubectl("delete job/pushed --ignore-not-found --cascade=foreground");
         self.user.apply(&job);
 
