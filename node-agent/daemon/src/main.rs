@@ -32,6 +32,8 @@ Commands:
 type Failure = Box<dyn std::error::Error>;
 
 fn main() -> ExitCode {
+    castrum_common::nss::use_built_in_sources();
+
     let mut arguments: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
         Ok(arguments) => arguments,
         Err(_) => return usage_error("an argument is not valid UTF-8"),

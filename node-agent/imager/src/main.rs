@@ -29,6 +29,8 @@ const USAGE: &str = "usage: castrum-imager boot
 The `metal` provider runs `boot` on the hosts that it installs. `simulate` uses the files in DIR as disks.";
 
 fn main() -> ExitCode {
+    castrum_common::nss::use_built_in_sources();
+
     let args: Vec<String> = std::env::args().skip(1).collect();
     let result = match args.as_slice() {
         [mode] if mode == "boot" => boot(),

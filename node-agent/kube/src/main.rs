@@ -156,6 +156,8 @@ async fn run(role: Role) -> Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
+    castrum_common::nss::use_built_in_sources();
+
     // The journal adds the time. Libraries log errors that the controllers also report.
     let log = tracing_subscriber::fmt().with_env_filter("castrum_kube=info").with_writer(std::io::stderr);
     log.without_time().with_ansi(false).with_target(false).init();

@@ -2,6 +2,7 @@
 
 mod cis;
 mod isolation;
+mod name_lookup;
 
 use std::collections::BTreeSet;
 

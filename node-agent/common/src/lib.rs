@@ -1,0 +1,3 @@
+//! Code that all of the nodes' programs share.
+
+pub mod nss;
