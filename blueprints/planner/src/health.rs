@@ -9,6 +9,7 @@
 //! A cordon or a drain is no problem in any layer.
 
 mod causes;
+mod crash_loops;
 mod diagnosis;
 mod node;
 mod release;
@@ -20,6 +21,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 pub use causes::RootCause;
+pub use crash_loops::{CrashLoop, crash_loops};
 pub use diagnosis::{Cause, Diagnosis};
 pub use node::{AgentReachability, ComponentProblem, MachineState, NodeHealth, NodeProblem};
 pub use release::ReleaseProblem;

@@ -6,6 +6,7 @@ pub(crate) mod backup_store;
 pub(crate) mod bastions;
 pub(crate) mod boot;
 mod context;
+pub(crate) mod crash_loops;
 pub(crate) mod diagnose;
 pub(crate) mod environment;
 pub(crate) mod health;

@@ -21,19 +21,25 @@ const LOOP_MS: u64 = 20_000;
 /// A process that stays up for this many milliseconds resets the crash count.
 const STABLE_MS: u64 = 15_000;
 
-/// The crashes of the components that are not healthy.
+/// The crashes of the components that are not healthy, or have not stayed up since their last crash.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Crashes {
     units: BTreeMap<ComponentName, History>,
 }
 
-/// The starts of one unit since it was last healthy. Times are milliseconds since boot.
+/// The starts of one unit since it was last healthy and stable. Times are milliseconds since boot.
 #[derive(Debug, Clone, Default)]
 struct History {
     invocation: Option<String>,
     started: Timestamp,
     crashes: u32,
     first_crash: Timestamp,
+    /// How the last process ended.
+    exit: Option<String>,
+    /// Whether the current process has passed its checks.
+    is_healthy: bool,
+    /// Whether an earlier process passed its checks, and then crashed all the same.
+    has_relapsed: bool,
     log: Vec<String>,
     /// When the log was last read.
     log_read: Timestamp,
@@ -56,9 +62,13 @@ impl Crashes {
             let name = &component.name;
             let Some(state) = facts.components.get(name) else { continue };
 
-            // Forget the crashes once the component is healthy, or if its configuration or its data is being replaced.
-            if decision.is_healthy(name)
-                || state.unit.started_with != Some(component.process_digest())
+            let is_healthy = decision.is_healthy(name);
+            if is_healthy && !previous.contains_key(name) {
+                continue;
+            }
+
+            // Forget the crashes if the component's configuration or its data is being replaced.
+            if state.unit.started_with != Some(component.process_digest())
                 || pending_restore(component, state).is_some()
             {
                 continue;
@@ -66,6 +76,11 @@ impl Crashes {
 
             let mut history = previous.remove(name).unwrap_or_default();
             let crashed = units.get(name).is_some_and(|unit| history.observe(unit, now));
+            history.is_healthy |= is_healthy;
+            if is_healthy && history.crashes == 0 {
+                continue;
+            }
+
             let is_stuck = units.get(name).is_some_and(|unit| history.is_stuck(unit, now));
             let is_log_due = history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10);
             if is_stuck || (crashed && is_log_due) {
@@ -94,6 +109,11 @@ impl Crashes {
         self.units.get(name).is_some_and(History::is_looping)
     }
 
+    /// How the component's last process ended, if it has crashed.
+    pub(crate) fn exit(&self, name: &ComponentName) -> Option<&str> {
+        self.units.get(name)?.exit.as_deref()
+    }
+
     /// The last journal lines of the component's unit; empty unless it has crashed or stays unhealthy.
     pub(crate) fn log(&self, name: &ComponentName) -> Vec<String> {
         self.units.get(name).map_or_default(|history| history.log.clone())
@@ -103,6 +123,10 @@ impl Crashes {
 impl History {
     /// Updates the crash count. Returns whether the unit was restarted since the last call.
     fn observe(&mut self, unit: &UnitSnapshot, now: Timestamp) -> bool {
+        if unit.exit.is_some() {
+            self.exit.clone_from(&unit.exit);
+        }
+
         if unit.invocation.is_none() || unit.invocation == self.invocation {
             let is_down = unit.state == UnitState::Failed || unit.awaits_restart;
             if !is_down && now.since(self.started) >= STABLE_MS {
@@ -118,6 +142,7 @@ impl History {
             self.first_crash = now;
         }
         self.crashes += 1;
+        self.has_relapsed |= std::mem::take(&mut self.is_healthy);
         true
     }
 
@@ -127,8 +152,10 @@ impl History {
             && now.since(self.started.max(self.log_read)) >= STABLE_MS
     }
 
+    /// Passing checks end a loop at once, unless they have passed before one of its crashes too.
     fn is_looping(&self) -> bool {
-        self.crashes >= LOOP_CRASHES && self.started.since(self.first_crash) >= LOOP_MS
+        let has_recovered = self.is_healthy && !self.has_relapsed;
+        !has_recovered && self.crashes >= LOOP_CRASHES && self.started.since(self.first_crash) >= LOOP_MS
     }
 }
 

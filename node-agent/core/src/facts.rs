@@ -157,6 +157,8 @@ pub struct UnitSnapshot {
     pub description: String,
     /// Whether the process has exited and systemd is about to restart it.
     pub awaits_restart: bool,
+    /// How the process ended, such as `signal: 8 (SIGFPE)`. systemd forgets that at the next start.
+    pub exit: Option<String>,
     pub restarts: u32,
     /// systemd's ID of the latest start; `None` if the unit was not started since boot.
     pub invocation: Option<String>,
@@ -172,6 +174,7 @@ impl Default for UnitSnapshot {
             state: UnitState::Unknown,
             description: "not known".to_owned(),
             awaits_restart: false,
+            exit: None,
             restarts: 0,
             invocation: None,
             since: Timestamp(0),

@@ -214,7 +214,7 @@ pub(crate) fn describe_health(renderer: &Renderer, heartbeat: &Heartbeat) -> Str
 
 pub(crate) fn describe(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus) -> String {
     if status.crash_loop {
-        return format!("{name} keeps crashing");
+        return format!("{name} {}", describe_crash_loop(status));
     }
     let unhealthy = |(check, result): &(&String, &CheckResult)| {
         // Prefer the note to the unit check: the check only says that the unit is down, the note says why.
@@ -228,6 +228,14 @@ pub(crate) fn describe(renderer: &Renderer, name: &ComponentName, status: &Compo
         }
         (None, Some(note)) => format!("{name} {}: {note}", status.phase),
         (None, None) => format!("{name} {}", status.phase),
+    }
+}
+
+/// In a crash loop, the note says how the process ends.
+pub(crate) fn describe_crash_loop(status: &ComponentStatus) -> String {
+    match &status.note {
+        Some(note) => format!("keeps crashing: {note}"),
+        None => "keeps crashing".to_owned(),
     }
 }
 

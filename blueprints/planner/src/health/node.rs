@@ -12,7 +12,7 @@ use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::cluster::nodes::failed_agent_update;
+use crate::cluster::nodes::{describe_crash_loop, failed_agent_update};
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{Heartbeat, Observed, ObservedNode};
 use crate::wireguard::paths::{self, Diagnosis};
@@ -289,6 +289,10 @@ fn component_problems(desired: &Desired, node: &DesiredNode, heartbeat: &Heartbe
 }
 
 fn cause(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus) -> Option<String> {
+    if status.crash_loop {
+        return Some(describe_crash_loop(status));
+    }
+
     let failed = status
         .checks
         .iter()

@@ -14,6 +14,7 @@ use castrum_software::kubernetes::probe::ProbeRequest;
 use castrum_state::text::clean;
 use tokio::time::{Instant, sleep};
 
+use super::crash_loops::CrashLoopWatch;
 use super::kubernetes::{has_software, kubernetes, release_infos, resolve_urls};
 use super::volumes::lost_among;
 use super::within;
@@ -109,6 +110,7 @@ pub(crate) async fn await_health(
     desired: &Desired,
     observed: &mut Observed,
     mut limit: Duration,
+    crashes: &mut CrashLoopWatch<'_>,
 ) -> (ObservedApi, Option<Error>) {
     let started = Instant::now();
     let mut announced = None;
@@ -124,6 +126,9 @@ pub(crate) async fn await_health(
         }
         let health = ClusterHealth::new(desired, observed, &awaited, at);
         let Some(error) = health_error(&health) else { return (api, None) };
+        if let Some(crash_loop) = crashes.update(observed) {
+            return (api, Some(Error { causes: error.causes, ..crash_loop }));
+        }
 
         limit = extended_limit(limit, &health, desired.limits.ready_seconds);
         if started.elapsed() >= limit || engine.cancel.is_set() {

@@ -36,6 +36,7 @@ use super::report::PlanReport;
 use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
 use super::volume_moves::Removals;
 use crate::access::boot::report_failed_boots;
+use crate::access::crash_loops::CrashLoopWatch;
 use crate::access::diagnose::diagnose_nodes;
 use crate::access::environment::{pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
@@ -185,6 +186,7 @@ impl Execution<'_> {
             restored = self.unless_cancelled(Box::pin(self.resume_backups_and_restore(is_converged))).await?;
         }
 
+        let mut crashes = CrashLoopWatch::new(engine, &desired);
         // A second attempt can only do better on a platform that has recovered.
         let is_due = failure.is_none() || (early != Some(ReleaseScope::All) && !plan.software.is_empty());
         if is_due && !engine.cancel.is_set() {
@@ -192,7 +194,8 @@ impl Execution<'_> {
             let has_halted =
                 early.is_none() && plan.has_steps() && !matches!(failure, None | Some(ErrorClass::Partial));
             let scope = if has_halted { ReleaseScope::Uninstalls } else { ReleaseScope::All };
-            errors = operation.run(engine, Box::pin(self.change_releases(scope))).await?;
+            let releases = crashes.during(&mut outcome.observed, Box::pin(self.change_releases(scope)));
+            errors = operation.run(engine, releases).await?;
         }
         let has_deployed =
             is_converged && self.software.is_some() && errors.is_empty() && !engine.cancel.is_set();
@@ -210,7 +213,7 @@ impl Execution<'_> {
         }
         let mut api = ObservedApi::Skipped;
         if failure.is_none() && self.requires_health {
-            let wait = await_health(context, engine, &desired, observed, self.health_timeout());
+            let wait = await_health(context, engine, &desired, observed, self.health_timeout(), &mut crashes);
             let (last, error) = operation.run(engine, wait).await?;
             api = last;
             observed_at = engine.clock.now();

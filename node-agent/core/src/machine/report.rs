@@ -27,9 +27,10 @@ impl<B: Backend> NodeMachine<B> {
     pub fn write_status(&self, round: &Round, status: &mut NodeStatus, now: Timestamp) {
         let Round { manifest, facts, decision, .. } = round;
         let components = decision.phases.iter().map(|(name, progress)| {
+            let progress = self.with_crashes(name, progress);
             let unchanged = status.components.get(name).filter(|previous| previous.phase == progress.phase);
             let since = unchanged.map_or(now, |previous| previous.since);
-            (name.clone(), self.component_status(round, name, progress, since, now))
+            (name.clone(), self.component_status(round, name, &progress, since, now))
         });
         status.components = components.collect();
         status.generation = self.generation();
@@ -43,6 +44,22 @@ impl<B: Backend> NodeMachine<B> {
             ..report
         });
         status.availability.clone_from(&decision.availability);
+    }
+
+    /// A component in a crash loop is not healthy between two crashes, and its note says how its process ends.
+    fn with_crashes(&self, name: &ComponentName, progress: &ComponentProgress) -> ComponentProgress {
+        let mut progress = progress.clone();
+        if !self.crashes.is_looping(name) {
+            return progress;
+        }
+
+        if progress.phase == Phase::Healthy {
+            progress.phase = Phase::Failing;
+        }
+        if let Some(exit) = self.crashes.exit(name) {
+            progress.note = Some(exit.to_owned());
+        }
+        progress
     }
 
     /// `phase_ms` is how long the component has been in its current phase.
@@ -92,7 +109,7 @@ impl<B: Backend> NodeMachine<B> {
             checks.insert(UNIT_CHECK.to_owned(), unit_check(unit, now));
         }
 
-        let log = self.crashes.log(name);
+        let log = if progress.phase == Phase::Healthy { Vec::new() } else { self.crashes.log(name) };
         let reason = main_log_line(&log).map_or(NOT_READY, String::as_str);
         let note = progress.note.as_ref().map(|note| note.replace(NOT_READY, reason));
 

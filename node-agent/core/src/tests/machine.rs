@@ -9,7 +9,7 @@ use castrum_model::availability::Availability;
 use castrum_model::hooks::{HookStage, Hooks};
 use castrum_model::manifest::{BakePolicy, Batch};
 use castrum_model::names::NodeName;
-use castrum_model::status::{NodeStatus, RollbackReason};
+use castrum_model::status::{ComponentStatus, NodeStatus, RollbackReason};
 
 use super::*;
 
@@ -110,6 +110,15 @@ fn round_with_checks(
     unit: &UnitSnapshot,
     checks: BTreeMap<String, CheckResult>,
 ) -> Round {
+    round_at(machine, unit, checks, NOW)
+}
+
+fn round_at(
+    machine: &mut Machine,
+    unit: &UnitSnapshot,
+    checks: BTreeMap<String, CheckResult>,
+    now: Timestamp,
+) -> Round {
     let manifest = Arc::clone(machine.manifest().unwrap());
     let mut files = NodeFacts::default();
     converge(&manifest, &mut files);
@@ -117,7 +126,7 @@ fn round_with_checks(
     let components = [(name("etcd"), observed)].into();
     machine.resolve_starts(|_| Some(unit.clone())).unwrap();
     let observation = Observation { manifest, files, components, reading_logs: false };
-    machine.reconcile(observation, BOTH_CLOCKS).unwrap().expect("no rollback")
+    machine.reconcile(observation, Now { monotonic: now, wall: now }).unwrap().expect("no rollback")
 }
 
 /// A state machine that has activated its first manifest, and the round that asks to start the unit.
@@ -138,6 +147,40 @@ fn ready_to_start() -> (Machine, Round) {
 
 fn active() -> UnitSnapshot {
     UnitSnapshot { state: UnitState::Active, invocation: Some("a".to_owned()), ..UnitSnapshot::default() }
+}
+
+/// Runs the unit from `start` for `seconds`, and then kills it. Returns the last status of the running process.
+fn run_and_crash(machine: &mut Machine, start: u64, seconds: u64) -> ComponentStatus {
+    let invocation = Some(start.to_string());
+    let running = UnitSnapshot { invocation, ..active() };
+    let exit = Some("signal: 8 (SIGFPE)".to_owned());
+    let dead = UnitSnapshot { state: UnitState::Activating, awaits_restart: true, exit, ..running.clone() };
+    let end = NOW.plus((start + seconds) * 1000);
+
+    round_at(machine, &running, BTreeMap::new(), NOW.plus(start * 1000));
+    let last = round_at(machine, &running, BTreeMap::new(), end);
+    let Manifest { cluster, node, .. } = Manifest::clone(&last.manifest);
+    let mut status = NodeStatus::initial(cluster, node, "1".into(), "boot".into(), NOW);
+    machine.write_status(&last, &mut status, end);
+
+    round_at(machine, &dead, BTreeMap::new(), end);
+    status.components[&name("etcd")].clone()
+}
+
+#[test]
+fn unit_that_is_healthy_between_its_crashes_is_in_a_crash_loop() {
+    let (mut machine, round) = ready_to_start();
+    let start = &round.decision.actions[0];
+    assert!(machine.begin_action(&round, start).unwrap());
+    machine.finish_action(start, Ok(None), BOTH_CLOCKS);
+
+    let statuses: Vec<_> = (0..7).map(|run| run_and_crash(&mut machine, run * 6, 5)).collect();
+    assert_eq!((statuses[1].phase, statuses[1].crash_loop), (Phase::Healthy, false));
+    assert_eq!((statuses[6].phase, statuses[6].crash_loop), (Phase::Failing, true));
+    assert_eq!(statuses[6].note.as_deref(), Some("signal: 8 (SIGFPE)"));
+
+    let stable = run_and_crash(&mut machine, 42, 15);
+    assert_eq!((stable.phase, stable.crash_loop), (Phase::Healthy, false));
 }
 
 #[test]

@@ -7,6 +7,8 @@
 //! disconnected, every unit is `Unknown` until it has been queried again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -241,11 +243,16 @@ impl Systemd {
             let result = String::try_from(self.property(&path, SERVICE, "ReloadResult").await.ok()?).ok()?;
             return Some(format!(": {result}; see `journalctl -u {}`", unit_name(component)));
         }
-        let result = self.property(&path, SERVICE, "Result").await.ok()?;
-        let status = self.property(&path, SERVICE, "ExecMainStatus").await.ok()?;
-        let result = String::try_from(result).ok()?;
-        let status = i32::try_from(status).ok()?;
-        Some(format!(": {result}, status {status}; see `journalctl -u {}`", unit_name(component)))
+        let exit = self.query_exit(&path).await?;
+        Some(format!(": {exit}; see `journalctl -u {}`", unit_name(component)))
+    }
+
+    /// How the process of a unit that is down has ended.
+    async fn query_exit(&self, path: &str) -> Option<String> {
+        let result = String::try_from(self.property(path, SERVICE, "Result").await.ok()?).ok()?;
+        let code = i32::try_from(self.property(path, SERVICE, "ExecMainCode").await.ok()?).ok()?;
+        let status = i32::try_from(self.property(path, SERVICE, "ExecMainStatus").await.ok()?).ok()?;
+        describe_exit(&result, code, status)
     }
 
     async fn property(&self, path: &str, interface: &str, name: &str) -> Result<OwnedVariant, SystemdError> {
@@ -404,17 +411,40 @@ impl Systemd {
 
         let invocation = all.remove("InvocationID").and_then(|value| Vec::<u8>::try_from(value).ok());
         let restarts = self.property(&path, SERVICE, "NRestarts").await?;
+
+        let state = state_of(&active);
+        // Also matches `auto-restart-queued`, `failed-before-auto-restart` and `dead-before-auto-restart`.
+        let awaits_restart = sub.contains("auto-restart");
+        let is_down = awaits_restart || state == UnitState::Failed;
+        let exit = if is_down { self.query_exit(&path).await } else { None };
+
         Ok(UnitSnapshot {
-            state: state_of(&active),
+            state,
             description: format!("{active} ({sub})"),
-            // Also matches `auto-restart-queued`, `failed-before-auto-restart` and `dead-before-auto-restart`.
-            awaits_restart: sub.contains("auto-restart"),
+            awaits_restart,
+            exit,
             restarts: u32::try_from(restarts).unwrap_or_default(),
             invocation: invocation.filter(|id| !id.is_empty()).map(|id| hex(&id)),
             since,
             since_boot,
         })
     }
+}
+
+/// Describes a service's `Result`, and the `si_code` and `si_status` of waitid(2) for its main process. `None` if the unit
+/// has been started again.
+fn describe_exit(result: &str, code: i32, status: i32) -> Option<String> {
+    const NOT_ENDED: i32 = 0;
+    const CLD_EXITED: i32 = 1;
+
+    Some(match (result, code) {
+        ("success", NOT_ENDED) => return None,
+        ("oom-kill", _) => "out of memory".to_owned(),
+        ("exit-code" | "signal" | "core-dump", NOT_ENDED) => "a command before its start failed".to_owned(),
+        ("success" | "exit-code", CLD_EXITED) => format!("exit status: {status}"),
+        ("success" | "signal" | "core-dump", _) => ExitStatus::from_raw(status).to_string(),
+        (other, _) => format!("systemd's result: {other}"),
+    })
 }
 
 fn state_of(active_state: &str) -> UnitState {
@@ -453,6 +483,15 @@ mod tests {
     fn object_paths_are_escaped_as_the_service_manager_does() {
         let path = unit_path(&"node-exporter".parse().unwrap());
         assert_eq!(path, "/org/freedesktop/systemd1/unit/castrum_2dnode_2dexporter_2eservice");
+    }
+
+    #[test]
+    fn exit_names_the_signal_or_the_status() {
+        assert_eq!(describe_exit("core-dump", 3, 8).unwrap(), "signal: 8 (SIGFPE)");
+        assert_eq!(describe_exit("exit-code", 1, 8).unwrap(), "exit status: 8");
+        assert_eq!(describe_exit("oom-kill", 2, 9).unwrap(), "out of memory");
+        assert_eq!(describe_exit("timeout", 2, 15).unwrap(), "systemd's result: timeout");
+        assert_eq!(describe_exit("success", 0, 0), None);
     }
 
     #[test]
