@@ -229,6 +229,9 @@ pub struct DataCheck {
     #[serde(default)]
     pub container: String,
     pub image: String,
+    /// The names of the pod's `imagePullSecrets`, in the claim's namespace.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pull_secrets: Vec<String>,
     pub runtime_class: Option<String>,
     /// Whether the pod had a user namespace of its own.
     pub has_user_namespace: bool,

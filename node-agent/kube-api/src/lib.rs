@@ -14,6 +14,7 @@ pub mod logs;
 pub mod moves;
 pub mod observability;
 pub mod pods;
+pub mod pulls;
 pub mod quantity;
 pub mod requests;
 pub mod scheduling;

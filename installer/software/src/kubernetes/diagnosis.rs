@@ -2,6 +2,7 @@
 
 use castrum_kube_api::keys::SELECTED_NODE_ANNOTATION;
 use castrum_kube_api::pods;
+use castrum_kube_api::pulls::RefusedPull;
 use castrum_state::text::clean;
 use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -98,6 +99,10 @@ impl Unready {
             None => lines.extend(self.workload.conditions.iter().map(|each| format!("  {}", each.text))),
         }
         Ok(lines.iter().map(|line| clean(line)).collect())
+    }
+
+    pub fn refused_pull(&self) -> Option<RefusedPull> {
+        self.pods.iter().find_map(RefusedPull::of)
     }
 
     /// A `StatefulSet` does not replace an unready pod after a rollback (Kubernetes documentation, "Forced rollback").

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_kube_api::faults::{self, LEASE_NAMESPACE, SERVICE_LABEL};
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::pods;
+use castrum_kube_api::pulls::RefusedPull;
 use castrum_model::names::NodeName;
 use castrum_planner::health::KubernetesNode;
 use castrum_planner::software::{ObservedRelease, ScaledDown, WorkloadFault};
@@ -147,7 +148,8 @@ pub(super) fn crash_state(pod: &Pod, now: Timestamp) -> Option<String> {
 
 pub(super) fn unready_state(pod: &Pod) -> Option<String> {
     let state = pods::container_statuses(pod).find_map(pods::waiting_reason).unwrap_or(pods::phase(pod));
-    (!pods::is_ready(pod)).then(|| format!("has the status {state}"))
+    let cause = RefusedPull::of(pod).map_or_default(|refusal| format!(", because {refusal}"));
+    (!pods::is_ready(pod)).then(|| format!("has the status {state}{cause}"))
 }
 
 /// The pods and autoscalers of each namespace in which a release has workloads.

@@ -362,7 +362,10 @@ impl Kubernetes {
             loop {
                 sleep(PROGRESS_INTERVAL).await;
                 let unready = diagnosis::unready(&self.client, &change.into()).await.unwrap_or_default();
-                let waiting = unready.iter().map(|workload| workload.summary.as_str()).join(", ");
+                let mut waiting = unready.iter().map(|workload| workload.summary.as_str()).join(", ");
+                if let Some(refusal) = unready.iter().find_map(diagnosis::Unready::refused_pull) {
+                    waiting = format!("{waiting}; {refusal}");
+                }
                 if deployment.release.wait && !waiting.is_empty() && waiting != last {
                     report(format!("waiting for {waiting}"));
                 }
@@ -430,7 +433,11 @@ impl Kubernetes {
     ) -> String {
         let unready = diagnosis::unready(&self.client, &change.into()).await.unwrap_or_default();
         error.kind = ErrorKind::Release;
-        error.hints = vec![self.failure_hint(change, error, unready.is_empty()).await];
+        let hint = match unready.iter().find_map(diagnosis::Unready::refused_pull) {
+            Some(refusal) => refusal.to_string(),
+            None => self.failure_hint(change, error, unready.is_empty()).await,
+        };
+        error.hints = vec![hint];
         for workload in &unready {
             error
                 .causes

@@ -2,6 +2,7 @@
 
 mod declaration;
 mod pod;
+mod pull_secrets;
 mod scratch;
 
 use std::cell::OnceCell;
@@ -189,7 +190,16 @@ impl Test<'_> {
         let restore_millis = millis_since(start);
 
         (self.progress)(format!("checking `{}` on {}", self.backup.name, host.worker.node));
-        let pod = CheckPod { check, node: &host.node, volumes: &volumes, bytes, start_timeout: self.timeout };
+        let namespace = &self.backup.claim().context("the backup has no claim")?.claim.namespace;
+        let copied = Box::pin(pull_secrets::copy(&cluster.client, namespace, &check.pull_secrets)).await;
+        let pod = CheckPod {
+            check,
+            node: &host.node,
+            volumes: &volumes,
+            pull_secrets: &copied.context(NOT_CHECKED)?,
+            bytes,
+            start_timeout: self.timeout,
+        };
         let verdict = Box::pin(pod.run(cluster, &host.worker, &self.output)).await.context(NOT_CHECKED)?;
         let Verdict::Rejected(cause) = verdict else {
             return Ok(Verification::Restored { at: now(), restore_millis, checked: true });

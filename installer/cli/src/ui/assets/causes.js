@@ -53,7 +53,7 @@ function containerCause(pod, container, podEvents) {
 
   if (PULL_FAILURES.includes(waiting?.reason)) {
     const detail = events.find((event) => event.message?.startsWith("Failed to pull"))?.message ?? waiting.message;
-    return { title: `The image ${image} cannot be pulled`, detail, hint: "Check its name and tag, that it was pushed, and the pod's `imagePullSecrets`." };
+    return { title: `The image ${image} cannot be pulled`, detail, hint: "Check its name and tag, and that it was pushed. A private registry needs a login in `stack.settings.containerd.registryCredentials`, or the pod's `imagePullSecrets`." };
   }
   if (START_FAILURES.includes(waiting?.reason)) return { title: `The container ${name} cannot start`, detail: waiting.message };
 

@@ -33,7 +33,15 @@ pub fn declared_check(claim: &Claim) -> Result<Option<DataCheck>> {
 pub fn updated_check(claim: &Claim, recorded: Option<DataCheck>) -> Result<Option<DataCheck>> {
     Ok(match (declared_check(claim)?, recorded) {
         (Some(new), Some(old)) if new.container == old.container => {
-            Some(DataCheck { command: new.command, limits: new.limits, mounts: new.mounts, ..old })
+            // The older image may come from a registry that the pod has since left.
+            let pull_secrets = new.pull_secrets.into_iter().chain(old.pull_secrets).unique().collect();
+            Some(DataCheck {
+                command: new.command,
+                limits: new.limits,
+                mounts: new.mounts,
+                pull_secrets,
+                ..old
+            })
         }
         (None, Some(mut old)) => {
             if let Some(text) = claim.object.annotations().get(CHECK_ANNOTATION) {
@@ -142,6 +150,7 @@ fn describe(
         command,
         container: container.name.clone(),
         image: image_that_ran(status).to_owned(),
+        pull_secrets: spec.image_pull_secrets.iter().flatten().map(|secret| secret.name.clone()).collect(),
         runtime_class: spec.runtime_class_name.clone(),
         has_user_namespace: spec.host_users == Some(false),
         user: own.run_as_user.or(shared.run_as_user).or(actual.map(|user| user.uid)),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::pods::{container_statuses, is_live, is_running};
+use castrum_kube_api::pulls::RefusedPull;
 use castrum_model::backup::DataCheck;
 use castrum_model::diagnostic::is_unprintable;
 use itertools::Itertools as _;
@@ -43,6 +44,8 @@ pub struct CheckPod<'a> {
     pub node: &'a str,
     /// By the name of the original claim. A claim without a backup gets an empty directory.
     pub volumes: &'a BTreeMap<String, Volume>,
+    /// The names of Secrets in [`VERIFY_NAMESPACE`].
+    pub pull_secrets: &'a [String],
     /// The size of the restored files.
     pub bytes: u64,
     pub start_timeout: Duration,
@@ -127,6 +130,7 @@ impl CheckPod<'_> {
             },
             "volumeMounts": mounts,
         });
+        let pull_secrets: Vec<_> = self.pull_secrets.iter().map(|name| json!({ "name": name })).collect();
         let spec = json!({
             "nodeName": self.node,
             "tolerations": [{ "operator": "Exists", "effect": "NoExecute" }],
@@ -134,6 +138,7 @@ impl CheckPod<'_> {
             "activeDeadlineSeconds": self.deadline().as_secs(),
             "terminationGracePeriodSeconds": 1,
             "automountServiceAccountToken": false,
+            "imagePullSecrets": pull_secrets,
             "enableServiceLinks": false,
             // Lookups fail at once, instead of waiting for dropped packets.
             "dnsPolicy": "None",
@@ -180,12 +185,16 @@ fn verdict(pod: &Pod) -> Result<Option<Verdict>> {
         bail!("the pod was stopped: {}", status.message.as_deref().unwrap_or("it was evicted or deleted"));
     }
 
+    if let Some(refusal) = RefusedPull::of(pod) {
+        bail!("{refusal}");
+    }
+
     let state = container_statuses(pod).find_map(|container| container.state.clone()).unwrap_or_default();
     let waiting = state.waiting.unwrap_or_default();
     let detail = waiting.message.unwrap_or_default();
     match waiting.reason.as_deref() {
         Some("ErrImagePull" | "ImagePullBackOff" | "InvalidImageName") => {
-            bail!("the image is not available without credentials: {detail}")
+            bail!("the image cannot be pulled: {detail}")
         }
         Some("CreateContainerConfigError" | "CreateContainerError") => {
             bail!("the check cannot start: {detail}")
@@ -266,8 +275,14 @@ mounts: [{claim: data, path: /data}, {claim: data, path: /tmp}, {claim: scratch-
         );
         let volume = Volume { name: "pvc-1".to_owned(), claim: "scratch-1".to_owned() };
         let volumes = BTreeMap::from([("data".to_owned(), volume)]);
-        let pod =
-            CheckPod { check: &check, node: "a", volumes: &volumes, bytes: 0, start_timeout: Duration::ZERO };
+        let pod = CheckPod {
+            check: &check,
+            node: "a",
+            volumes: &volumes,
+            pull_secrets: &[],
+            bytes: 0,
+            start_timeout: Duration::ZERO,
+        };
         let pod = pod.object().unwrap();
 
         assert_eq!(castrum_kube_api::pods::claim_names(&pod).collect_vec(), ["scratch-1"]);

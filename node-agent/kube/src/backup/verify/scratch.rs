@@ -109,7 +109,7 @@ pub async fn create(cluster: &Cluster, node: &str, size: u64, timeout: Duration)
     Ok(Volume { name, claim: claim.name })
 }
 
-/// Deletes the pods and the volumes of all tests, also those that another master has begun.
+/// Deletes the pods, volumes and pull secrets of all tests, also those that another master has begun.
 pub async fn clean_up(cluster: &Cluster) -> Result<()> {
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), VERIFY_NAMESPACE);
     for pod in &list(pods.clone()).await? {
@@ -122,7 +122,8 @@ pub async fn clean_up(cluster: &Cluster) -> Result<()> {
         ignore_race(claims.delete(&claim.name_any(), &only(claim)).await)
             .context("failed to delete a scratch claim")?;
     }
-    Ok(())
+
+    super::pull_secrets::delete_copies(&cluster.client).await
 }
 
 #[cfg(test)]
