@@ -7,8 +7,9 @@ use castrum_provider::{Change, EnsureRequest, ImageSpec, Progress, RemoveOutcome
 use crate::error::Result;
 use crate::store::{DirLock, Record, ResourceDetails, Store};
 
-pub(crate) fn recipe(spec: &ImageSpec) -> Result<Recipe> {
-    Recipe::new(&spec.release, spec.architecture, Target::Container)
+pub(crate) fn recipe(store: &Store, spec: &ImageSpec) -> Result<Recipe> {
+    let recipe = Recipe::new(&spec.release, spec.architecture, Target::Container)?;
+    Ok(recipe.with_packages(store.options.packages.clone()))
 }
 
 /// Builds the shared image unless it is cached, and records that this cluster uses it.
@@ -18,7 +19,7 @@ pub(crate) fn ensure_resource(
     spec: &ImageSpec,
     progress: &Progress,
 ) -> Result<(Change, Record)> {
-    let recipe = recipe(spec)?;
+    let recipe = recipe(store, spec)?;
     let cache = store.options.images();
     let _lock = DirLock::acquire(&store.dir(&request.path)?)?;
     let old = store.read(&request.path)?;

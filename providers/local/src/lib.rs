@@ -83,6 +83,8 @@ pub struct LocalOptions {
     pub state_root: PathBuf,
     /// The directory for built images, shared by all clusters.
     pub image_cache: PathBuf,
+    /// Debian packages that the images get besides those that a node needs.
+    pub packages: Vec<String>,
     /// A binary whose `main` calls [`maybe_run_node_init`] first. Defaults to the running binary.
     pub launcher: PathBuf,
     /// The addresses for the new machines of these nodes. Any other machine gets the lowest free address.
@@ -104,6 +106,7 @@ impl Default for LocalOptions {
         Self {
             state_root: "/var/lib/castrum/local".into(),
             image_cache: named.unwrap_or_else(|| "/var/cache/castrum/images".into()),
+            packages: Vec::new(),
             launcher: "/proc/self/exe".into(),
             addresses: BTreeMap::new(),
             outbound: false,

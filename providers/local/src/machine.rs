@@ -292,9 +292,12 @@ fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
     for record in store.records(ResourceKind::Image)? {
         if let ResourceSpec::Image(spec) = &record.spec
             && record.details == (ResourceDetails::Image { digest: digest.clone() })
-            && image::recipe(spec)?.digest() == *digest
+            && image::recipe(store, spec)?.digest() == *digest
         {
-            store.options.images().build(&image::recipe(spec)?, &|activity| eprintln!("{activity}"))?;
+            store
+                .options
+                .images()
+                .build(&image::recipe(store, spec)?, &|activity| eprintln!("{activity}"))?;
             return Ok(rootfs);
         }
     }

@@ -3,7 +3,8 @@
 #
 #   DNS                            dnsmasq, with the records of the files in hosts/
 #   acme-v02.api.letsencrypt.org   Pebble, whose certificates last five minutes and chain to pebble.crt
-#   registry.example.org           the image shop:1
+#   registry.example.org           the private image shop:1, for the login shop:open-sesame
+#   other.example.org              the same registry
 #   s3.example.org                 the bucket
 #
 # The three servers' own certificate chains to ca.crt. The file `ready` appears last.
@@ -33,18 +34,21 @@ start_pebble() {
     request --cacert ca.crt --output pebble.crt https://localhost:15000/roots/0
 }
 
+push() { request --user shop:open-sesame "$@"; }
+
 # push_blob FILE TYPE: uploads the file, and prints its descriptor.
 push_blob() {
     local digest upload
     digest=sha256:$(sha256sum "$1" | cut -d' ' -f1)
-    upload=$(request --request POST --write-out '%header{location}' http://127.0.0.1:5000/v2/shop/blobs/uploads/)
-    request --upload-file "$1" "$upload&digest=$digest"
+    upload=$(push --request POST --write-out '%header{location}' http://127.0.0.1:5000/v2/shop/blobs/uploads/)
+    push --upload-file "$1" "$upload&digest=$digest"
     echo "{\"mediaType\": \"application/vnd.oci.image.$2\", \"digest\": \"$digest\", \"size\": $(stat -c %s "$1")}"
 }
 
 # The image has this machine's Python and psql.
 start_registry() {
     local psql=(/usr/lib/postgresql/*/bin/psql) libraries
+    cp "$here/registry.htpasswd" .
     docker-registry serve "$here/registry.yaml" &
 
     mapfile -t libraries < <(ldd /usr/bin/python3 "${psql[0]}" | grep -o '/[^ ]*\.so[^ ]*' | sort -u)
@@ -54,7 +58,7 @@ start_registry() {
 {"architecture": "amd64", "os": "linux", "config": {"Cmd": ["/usr/bin/python3", "/shop.py", "${psql[0]}"]},
  "rootfs": {"type": "layers", "diff_ids": ["sha256:$(sha256sum layer.tar | cut -d' ' -f1)"]}}
 JSON
-    request --request PUT --header 'Content-Type: application/vnd.oci.image.manifest.v1+json' --data-binary @- \
+    push --request PUT --header 'Content-Type: application/vnd.oci.image.manifest.v1+json' --data-binary @- \
         http://127.0.0.1:5000/v2/shop/manifests/1 <<JSON
 {"schemaVersion": 2, "config": $(push_blob config.json config.v1+json), "layers": [$(push_blob layer.tar layer.v1.tar)]}
 JSON

@@ -1,5 +1,5 @@
 //! Simulates existing hosts: machines that the local provider creates with their own user and without
-//! Castrum.
+//! Castrum. They have the packages of stock cloud images.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,6 +26,12 @@ const HOSTS_ID_FILE: &str = "hosts-id";
 const KEY: &str = "id_ed25519";
 /// The machines' user.
 const USER: &str = "deploy";
+
+/// The packages of Debian 13's and Ubuntu's cloud images that change how a host behaves. The kernel's, the boot loader's and
+/// netplan are missing, because a host is a container whose network the provider configures.
+const STOCK_PACKAGES: &str = "apparmor cron iptables libnss-myhostname libnss-resolve libnss-systemd \
+    linux-sysctl-defaults needrestart nftables polkitd systemd-resolved systemd-timesyncd ufw unattended-upgrades";
+const HARDENING: &str = include_str!("hardening.sh");
 
 /// The file that cloud-init writes when it finishes.
 const BOOT_RESULT_FILE: &str = "/var/lib/cloud/data/result.json";
@@ -247,6 +253,11 @@ impl ExistingHosts {
         );
     }
 
+    /// Applies what guides for a new server recommend, except a firewall.
+    pub fn harden(&self, number: usize) {
+        self.exec(number, HARDENING);
+    }
+
     /// Copies this machine's `/usr/bin/fish` to a host, with the libraries that the host lacks.
     pub fn install_fish(&self, number: usize) {
         let init = init_pid(&self.machine_dir(number)).expect("a running host");
@@ -350,8 +361,11 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
 }
 
 fn local(cluster: &ClusterId, options: LocalOptions) -> LocalProvider {
-    let options =
-        LocalOptions { launcher: castrum_binary().with_file_name("castrum-provider-local"), ..options };
+    let options = LocalOptions {
+        launcher: castrum_binary().with_file_name("castrum-provider-local"),
+        packages: STOCK_PACKAGES.split_whitespace().map(str::to_owned).collect(),
+        ..options
+    };
     LocalProvider::new(cluster.clone(), "onprem".parse().expect("a valid name"), options)
 }
 

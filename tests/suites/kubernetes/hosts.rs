@@ -111,12 +111,11 @@ fn prepare(world: &TestCluster, hosts: &ExistingHosts) {
     }
 
     for host in [MASTER, PUBLIC] {
-        hosts.install_packages(host, &["ufw", "nftables"]);
         hosts.exec(host, "ufw allow 22/tcp && ufw --force enable");
     }
     // In Debian 13, it conflicts with firewalld.
     hosts.exec(AGENT, "dpkg --remove cloud-init");
-    hosts.install_packages(AGENT, &["firewalld", "iptables", "nftables", "dnsmasq-base"]);
+    hosts.install_packages(AGENT, &["firewalld", "dnsmasq-base"]);
     hosts.exec(AGENT, "systemctl reload dbus && systemctl start firewalld && firewall-cmd --state");
     // A set like that of fail2ban, from an nft that is newer than the bundled one.
     hosts.exec(AGENT, "nft 'add table inet bans; add set inet bans hosts { type ipv4_addr; }'");
@@ -143,8 +142,8 @@ fn unsuitable_hosts_are_refused(world: &TestCluster, hosts: &ExistingHosts) {
         ),
         (
             AGENT,
-            "systemd-run --unit=dns --service-type=forking dnsmasq --no-resolv",
-            "systemctl stop dns",
+            "systemctl stop systemd-resolved && systemd-run --unit=dns --service-type=forking dnsmasq --no-resolv",
+            "systemctl stop dns && systemctl start systemd-resolved",
             "port 53 of all addresses",
         ),
         (

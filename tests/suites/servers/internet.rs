@@ -1,4 +1,4 @@
-//! Four rented servers on one segment, with both address families. The test's network namespace has no route out. It is
+//! Four rented, hardened servers on one segment, with both address families. The test's network namespace has no route out. It is
 //! their router, the operator's machine, and the services of `tests/emulators/internet/run.sh`.
 
 use std::fs;
@@ -18,6 +18,8 @@ pub const IPV6_ADDRESS: &str = "2001:db8::ff";
 pub const VIRTUAL_ADDRESS: &str = "203.0.113.250";
 /// The last host. It is someone else's, until it becomes an agent.
 pub const NEIGHBOUR: usize = 4;
+/// The login of `tests/emulators/internet/registry.htpasswd`.
+pub const REGISTRY_LOGIN: &str = "shop:open-sesame";
 
 pub struct Internet {
     pub hosts: ExistingHosts,
@@ -30,14 +32,14 @@ impl Internet {
     /// Also moves this thread into the namespace, and gives `castrum` the operator's environment.
     pub fn start(world: &mut TestCluster) -> Self {
         let hosts = create_hosts(world);
-        hosts.install_packages(1, &["nftables"]);
+        hosts.install_packages(1, &["fail2ban"]);
         backups::seaweedfs();
 
         world.isolate_network();
         let bridge = format!("$(ip -o address show to {ADDRESS} | cut -d' ' -f2)");
         shell(&format!("ip address add {IPV6_ADDRESS}/64 dev {bridge} nodad"), &[]);
 
-        let names = "acme-v02.api.letsencrypt.org registry.example.org s3.example.org";
+        let names = "acme-v02.api.letsencrypt.org registry.example.org other.example.org s3.example.org";
         world.write("internet/hosts/services", &format!("{ADDRESS} {names}\n"));
         let dir = world.dir().join("internet");
         let bucket = Bucket::start(hosts.address(1));
@@ -79,12 +81,13 @@ impl Internet {
             r"set -e
             update-ca-certificates
             install -D -m 600 /home/deploy/.ssh/authorized_keys /root/.ssh/authorized_keys
-            echo 'nameserver {ADDRESS}' >/etc/resolv.conf
-            printf '[Network]\nLinkLocalAddressing=ipv6\nAddress={ipv6}/64\nGateway={ADDRESS}\n' \
+            ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
+            printf '[Network]\nLinkLocalAddressing=ipv6\nAddress={ipv6}/64\nGateway={ADDRESS}\nDNS={ADDRESS}\n' \
                 >/etc/systemd/network/10-cloud-init-eth0.network.d/rented.conf
             networkctl reload"
         );
         self.hosts.exec(number, &script);
+        self.hosts.harden(number);
         poll_until(SETTLE_TIMEOUT, "the host's IPv6 address", || {
             ok_if(self.hosts.exec(number, "ip -6 address show -tentative").contains(&ipv6))
         });
@@ -103,6 +106,7 @@ impl Internet {
             ("SSL_CERT_FILE", self.dir.join("ca.crt").display().to_string()),
             ("NO_PROXY", "*".to_owned()),
             ("CASTRUM_BACKUP_CREDENTIALS", format!("{KEY_ID}:{SECRET}")),
+            ("REGISTRY_LOGIN", REGISTRY_LOGIN.to_owned()),
         ];
         world.environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
     }

@@ -4,6 +4,8 @@ mod failover;
 mod firewall;
 mod https;
 mod internet;
+mod private_images;
+mod stock_host;
 mod tutorial;
 
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -26,8 +28,13 @@ fn one_server_grows_into_a_cluster() {
         "servers",
         &world,
         &[
-            setup("tutorial", &tutorial::follow),
+            setup("tutorial", &|world| tutorial::follow(world, internet)),
             scenario("certificate", &|world| https::app_has_a_trusted_certificate(world, internet)),
+            scenario("one login", &|world| stock_host::each_command_logs_in_once(world, internet)),
+            scenario("OS update", &|world| stock_host::app_outlasts_restarted_services(world, internet)),
+            setup("no ufw", &|_| stock_host::disable_ufw(internet)),
+            scenario("private image", &private_images::pull_secret_also_serves_the_backup_check),
+            scenario("dying unit", &|world| stock_host::apply_names_a_dying_unit(world, internet)),
             scenario("wrong DNS", &|world| https::wrong_dns_is_reported(world, internet)),
             scenario("missing Secret", &https::missing_secret_is_reported),
             scenario("taken host", &|world| https::taken_host_is_reported(world, internet)),
@@ -46,6 +53,7 @@ fn one_server_grows_into_a_cluster() {
             scenario("two holders", &|world| failover::blocked_vrrp_is_reported(world, internet))
                 .needs(&["three servers"]),
             scenario("backups", &masters_have_taken_backups),
+            scenario("restore", &|world| database_returns_to_its_backup(world, internet)),
             scenario("power cuts", &|world| failover::any_server_may_lose_power(world, internet))
                 .needs(&["three servers"]),
             scenario("separate agent", &|world| move_workloads_to_an_agent(world, internet))
@@ -86,6 +94,15 @@ fn assert_loses_no_row(internet: &Internet, change: impl FnOnce()) {
     print_uncaptured(format!("{} writes were acknowledged", counts.len()));
     assert!(counts.len() > 10, "the database was hardly used: {counts:?}");
     assert!(counts.is_sorted_by(|earlier, later| earlier < later), "the database lost rows: {counts:?}");
+}
+
+fn database_returns_to_its_backup(world: &TestCluster, internet: &Internet) {
+    let saved = visit(internet);
+    world.run_ok(&["backup", "create"]);
+    assert_eq!([visit(internet), visit(internet)], [saved + 1, saved + 2]);
+
+    world.run_ok(&["backup", "restore", "--release", "db", "--yes"]);
+    assert_eq!(visit(internet), saved + 1);
 }
 
 fn grow_to_three(world: &TestCluster, internet: &Internet) {

@@ -6,7 +6,9 @@ use std::process::Command;
 use castrum_tests::backups::{KEY_ID, SECRET};
 use serde_json::{Value, json};
 
-use crate::world::{APPLY_TIMEOUT, RunningProcess, TestCluster, castrum_binary};
+use super::internet::Internet;
+use super::stock_host;
+use crate::world::{APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster, castrum_binary};
 
 const TUTORIAL: &str = include_str!("../../../docs/first-server.md");
 const README: &str = include_str!("../../../README.md");
@@ -23,7 +25,7 @@ fn tutorial_is_short_and_opens_the_readme() {
 
     assert!(blocks(TUTORIAL, "sh").concat().lines().count() <= 3);
     assert!(blueprint.lines().count() <= 15);
-    assert_eq!(blocks(README, "yaml")[0], blueprint);
+    assert_eq!(blocks(README, "yaml")[0], blocks(TUTORIAL, "yaml")[0]);
 }
 
 /// Downloads what the cluster will need, and leaves the project without a blueprint.
@@ -37,33 +39,42 @@ pub fn fill_caches(world: &TestCluster) {
     crate::world::shell(r#"cd "$1"; rm -rf cluster.yaml castrum.lock .castrum"#, &[world.dir()]);
 }
 
-pub fn follow(world: &TestCluster) {
+pub fn follow(world: &TestCluster, internet: &Internet) {
     let [init, apply] = blocks(TUTORIAL, "sh")[..] else { panic!("the tutorial has two steps") };
     let blueprint = blocks(TUTORIAL, "yaml").concat();
 
-    run_in_terminal(world, init);
+    stock_host::enable_ufw(internet);
+    let initialized = run_in_terminal(world, init);
+    assert_eq!(initialized.code, 0, "{}", initialized.tail());
     let written = fs::read_to_string(world.blueprint()).expect("a blueprint");
     let written: Vec<_> = written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     assert_eq!(written, blueprint.lines().take(6).collect::<Vec<_>>());
 
     world.write("cluster.yaml", &blueprint);
-    let printed = run_in_terminal(world, &apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}")));
-    assert!(printed.contains("letsencrypt.org/repository"), "the plan lacks the CA's terms:\n{printed}");
+    let apply = apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}"));
+    let refused = run_in_terminal(world, &apply);
+    let rules = refused.stdout.split('`').find(|quoted| quoted.contains("ufw prepend allow"));
+    internet.hosts.exec(1, rules.unwrap_or_else(|| panic!("no command for ufw\n{}", refused.tail())));
+
+    let applied = run_in_terminal(world, &apply);
+    assert_eq!(applied.code, 0, "{}", applied.tail());
+    assert!(
+        applied.stdout.contains("letsencrypt.org/repository"),
+        "the plan lacks the CA's terms:\n{applied:?}"
+    );
 
     // Later scenarios edit the blueprint with `set`.
     let blueprint: Value = serde_saphyr::from_str(&blueprint).expect("YAML");
     world.write("cluster.yaml", &format!("{blueprint:#}"));
 }
 
-/// Runs shell commands on a terminal, at which the user types `yes`. Returns what they print.
-fn run_in_terminal(world: &TestCluster, commands: &str) -> String {
+/// Runs shell commands on a terminal, at which the user types `yes`.
+fn run_in_terminal(world: &TestCluster, commands: &str) -> RunOutput {
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"echo yes | PATH="${1%/*}:$PATH" script --quiet --return --command "$0" /dev/null"#]);
     shell.arg(commands).arg(castrum_binary()).current_dir(world.dir());
     shell.envs(&world.environment).env_remove("CASTRUM_BACKUP_CREDENTIALS");
     shell.env("XDG_CONFIG_HOME", world.dir().join("config")).env("SHELL", "/bin/sh").env("TERM", "dumb");
 
-    let ran = RunningProcess::start(shell, world.dir()).wait(APPLY_TIMEOUT);
-    assert_eq!(ran.code, 0, "`{commands}` failed\n{}", ran.tail());
-    ran.stdout
+    RunningProcess::start(shell, world.dir()).wait(APPLY_TIMEOUT)
 }

@@ -157,14 +157,16 @@ fn assert_host_with_containerd_is_refused(world: &TestCluster, hosts: &ExistingH
     hosts.exec(2, "systemctl disable --now containerd.socket containerd.service");
 }
 
-/// Gives `agents-1` the files of systemd-resolved, and DNS servers in place of its stub and of its upstream.
+/// Makes `agents-1` ask the stub of systemd-resolved, with a DNS server behind it.
 fn use_stub_resolver(hosts: &ExistingHosts) {
-    let script = format!("set -e
-        echo nameserver 127.0.0.53 >/etc/resolv.conf
-        mkdir -p /run/systemd/resolve
-        echo nameserver {HOST_DNS} >/run/systemd/resolve/resolv.conf
+    let script = format!(
+        "set -e
         ip address add {HOST_DNS} dev lo
-        for address in 127.0.0.53 {HOST_DNS}; do systemd-run --quiet python3 -c '{DNS_SERVER}' $address; done");
+        systemd-run --quiet python3 -c '{DNS_SERVER}' {HOST_DNS}
+        echo DNS={HOST_DNS} >>/etc/systemd/resolved.conf
+        ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf
+        systemctl restart systemd-resolved"
+    );
     hosts.exec(2, &script);
 }
 
