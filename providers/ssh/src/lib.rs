@@ -2,6 +2,7 @@
 //!
 //! [`SshProvider`] implements the provider contract. The SSH client is in `castrum-transport`.
 
+mod address;
 mod firewall;
 mod machine;
 mod owner;

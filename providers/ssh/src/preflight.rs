@@ -15,8 +15,9 @@ use castrum_model::resource::ExistingMachine;
 use castrum_provider::{Failure, now};
 use itertools::Itertools;
 
+use crate::address::is_supported;
 use crate::firewall::{Traffic, host_range, parse_range};
-use crate::machine::{ScriptOutput, is_supported};
+use crate::machine::ScriptOutput;
 use crate::owner::Owner;
 use crate::provider::{SshProvider, addresses};
 
@@ -38,7 +39,9 @@ impl SshProvider {
 
         let node_addresses: Vec<_> = checked
             .iter()
-            .filter_map(|(_, machine, output)| machine.private_address.or(output.as_ref().ok()?.own_address))
+            .filter_map(|(_, machine, output)| {
+                machine.private_address.or(self.own_address(machine, output.as_ref().ok()?))
+            })
             .collect();
         let sources = self.traffic_sources(&node_addresses);
 
@@ -58,9 +61,13 @@ impl SshProvider {
                 Ok(output) => {
                     failures.extend(self.unmet_requirements(path, machine, &output, &period));
                     failures.extend(self.range_conflicts(machine, &output));
-                    failures.extend(unusable_address(machine, &output, &node_addresses));
+                    let address = machine.private_address.or(self.own_address(machine, &output));
+                    failures
+                        .extend(address.and_then(|address| {
+                            unusable_address(machine, address, &output, &node_addresses)
+                        }));
                     if checks_firewalls {
-                        let own = machine.private_address.or(output.own_address).and_then(host_range);
+                        let own = address.and_then(host_range);
                         let others = sources.iter().copied().filter(|source| Some(*source) != own).collect();
                         for mut failure in
                             Traffic::new(&self.hosts, path, others).check(&machine.id(), &output)
@@ -176,7 +183,7 @@ impl SshProvider {
     /// Reports each container range that contains the host's address, or overlaps one of its routes.
     fn range_conflicts(&self, machine: &ExistingMachine, output: &ScriptOutput) -> Vec<Failure> {
         let conflicts = self.hosts.container_ranges.iter().filter_map(|range| {
-            let message = match output.own_address {
+            let message = match self.own_address(machine, output) {
                 Some(address) if range.contains(address) => {
                     format!("the address {address} of machine `{}` is in {range}", machine.address)
                 }
@@ -207,13 +214,12 @@ pub(crate) fn destination(route: &str) -> Option<Ipv4Net> {
 /// has the node address of every host.
 fn unusable_address(
     machine: &ExistingMachine,
+    address: IpAddr,
     output: &ScriptOutput,
     addresses: &[IpAddr],
 ) -> Option<Failure> {
-    let address = machine.private_address.or(output.own_address)?;
-    // A claimed host lists no addresses.
-    let local: Vec<IpAddr> = output.values("ipv4").filter_map(|text| text.parse().ok()).collect();
-    let is_foreign = !local.is_empty() && !local.contains(&address) && !address.is_loopback();
+    // The address of a claimed host must not block a repair.
+    let is_foreign = !is_claimed(output) && output.addresses.lacks(address) && !address.is_loopback();
 
     let problem = if !is_supported(address) {
         "a node needs an IPv4 address that is not link-local"

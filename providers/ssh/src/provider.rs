@@ -42,7 +42,7 @@ pub struct ExistingHosts {
     pub former: BTreeMap<ResourcePath, ExistingMachine>,
     /// Hosts that are already nodes. `preflight` reports no error if it cannot log in to one of them.
     pub enrolled: BTreeSet<ResourcePath>,
-    /// The node addresses in the lock file. `observe` reports them for unreachable hosts.
+    /// The recorded node addresses. `observe` reports them for hosts that still have them, and for unreachable hosts.
     pub last_addresses: BTreeMap<ResourcePath, IpAddr>,
     /// The ports that components will listen on, which must be free.
     pub listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
@@ -81,7 +81,7 @@ impl SshProvider {
         self.run_on_all(self.hosts.machines.iter().chain(&self.hosts.former), OBSERVE, |_| Vec::new()).await
     }
 
-    /// Runs a script on several hosts, with at most `SshOptions::parallel` sessions at once.
+    /// Runs a script on several hosts, on at most `SshOptions::parallel` at once.
     pub(crate) async fn run_on_all<'m>(
         &'m self,
         machines: impl Iterator<Item = (&'m ResourcePath, &'m ExistingMachine)> + Send,
@@ -144,6 +144,29 @@ impl SshProvider {
     pub(crate) fn own_claim(&self, output: &ScriptOutput) -> Option<Owner> {
         Owner::parse(&output.text).filter(|owner| owner.cluster == self.cluster)
     }
+
+    /// The node address of a host without a `privateAddress`. Only a host that carries a node's claim keeps that node's address.
+    pub(crate) fn own_address(&self, machine: &ExistingMachine, output: &ScriptOutput) -> Option<IpAddr> {
+        let recorded =
+            self.own_claim(output).and_then(|owner| self.hosts.last_addresses.get(&owner.resource));
+        output.addresses.node_address(machine, recorded.copied())
+    }
+
+    fn claimed(&self, machine: &ExistingMachine, owner: Owner, output: &ScriptOutput) -> ObservedResource {
+        let (address, public_address) = addresses(machine, self.own_address(machine, output));
+        let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
+        ObservedResource {
+            machine: Some(ObservedMachine {
+                address,
+                public_address,
+                power: PowerState::On,
+                created_at: owner.claimed_at,
+                incarnation: incarnation.short().to_owned(),
+                instance: None,
+            }),
+            ..resource_status(owner.resource, machine.id(), owner.spec, None)
+        }
+    }
 }
 
 #[async_trait]
@@ -173,7 +196,7 @@ impl Provider for SshProvider {
             let unreachable = |failure| unreachable_host(path, machine, last_address, failure, taken_at);
             let found = match output {
                 Ok(output) => match self.own_claim(&output) {
-                    Some(owner) => claimed(machine, owner, output.own_address),
+                    Some(owner) => self.claimed(machine, owner, &output),
                     None => continue,
                 },
                 Err(failure) if self.hosts.former.contains_key(path) => {
@@ -215,7 +238,7 @@ impl Provider for SshProvider {
             _ => return Err(unexpected(machine, &output.text)),
         };
         let owner = Owner::parse(owner_file).ok_or_else(|| unexpected(machine, &output.text))?;
-        Ok(EnsureResponse { change, resource: claimed(machine, owner, output.own_address) })
+        Ok(EnsureResponse { change, resource: self.claimed(machine, owner, &output) })
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
@@ -277,8 +300,8 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
     }
 }
 
-/// A host's node address, and the IPv4 address that the blueprint lists if it differs. `own_address` is the host's end of
-/// the SSH connection.
+/// A host's node address, and the IPv4 address that the blueprint lists if it differs. `own_address` applies
+/// without a `privateAddress`.
 pub(crate) fn addresses(
     machine: &ExistingMachine,
     own_address: Option<IpAddr>,
@@ -286,22 +309,6 @@ pub(crate) fn addresses(
     let declared_address = machine.address.parse().ok().filter(IpAddr::is_ipv4);
     let address = machine.private_address.or(own_address).or(declared_address);
     (address, declared_address.filter(|declared_address| Some(*declared_address) != address))
-}
-
-fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>) -> ObservedResource {
-    let (address, public_address) = addresses(machine, own_address);
-    let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
-    ObservedResource {
-        machine: Some(ObservedMachine {
-            address,
-            public_address,
-            power: PowerState::On,
-            created_at: owner.claimed_at,
-            incarnation: incarnation.short().to_owned(),
-            instance: None,
-        }),
-        ..resource_status(owner.resource, machine.id(), owner.spec, None)
-    }
 }
 
 /// Reports an unreachable host as existing but not ready, so that the host does not count as absent and the

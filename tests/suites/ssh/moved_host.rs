@@ -40,8 +40,11 @@ fn forged_address_gets_no_certificate(world: &TestCluster, hosts: &ExistingHosts
 
     let forged = "192.0.2.9";
     hosts.exec(2, &format!("sed -i '1i export SSH_CONNECTION=\"192.0.2.1 1 {forged} 22\"' /etc/bash.bashrc"));
+    // A host that still lists its recorded address would keep it.
+    let hide = r#"printf '#!/bin/sh\n[ "$*" = "-4 -oneline address show" ] || exec /usr/sbin/ip "$@"\n' >/usr/local/sbin/ip"#;
+    hosts.exec(2, &format!("{hide}; chmod 755 /usr/local/sbin/ip"));
     let refused = world.apply();
-    hosts.exec(2, "sed -i 1d /etc/bash.bashrc");
+    hosts.exec(2, "sed -i 1d /etc/bash.bashrc; rm /usr/local/sbin/ip");
 
     assert_ne!(refused.code, 0, "{}", refused.tail());
     assert!(refused.tail().contains(&format!("it reports the address {forged}")), "{}", refused.tail());
@@ -76,15 +79,19 @@ fn moved_master_is_refused(world: &TestCluster, hosts: &ExistingHosts) {
 }
 
 /// Replaces `address` in the blueprint with an alias from the SSH configuration.
-fn list_by_name(world: &mut TestCluster, address: IpAddr) {
+pub(super) fn list_by_name(world: &mut TestCluster, address: IpAddr) {
     let home = world.dir().to_owned();
     fs::create_dir(home.join(".ssh")).expect("a directory");
-    fs::write(home.join(".ssh/config"), format!("Host worker\n  HostName {address}\n")).expect("a file");
+    point_name_at(world, address);
     let cache = Cache::default_root().parent().expect("a directory").to_owned();
     for (variable, dir) in [("HOME", home), ("XDG_CACHE_HOME", cache)] {
         world.environment.insert(variable.to_owned(), dir.display().to_string());
     }
     world.edit(&format!("address: {address},"), "address: worker,");
+}
+
+pub(super) fn point_name_at(world: &TestCluster, address: IpAddr) {
+    world.write(".ssh/config", &format!("Host worker\n  HostName {address}\n"));
 }
 
 fn dead_host_that_is_listed_by_name_keeps_its_address(world: &TestCluster, hosts: &ExistingHosts) {

@@ -34,7 +34,8 @@ impl MovedHost {
     pub(crate) fn record(&self, record: &mut ClusterRecord) {
         if let Some(site) = record.pins.sites.get_mut(&self.site) {
             site.hosts.insert(self.node.clone(), ListedHost::Ssh(self.host.clone()));
-            site.node_addresses.remove(&self.node);
+            // A host that has only gained an address keeps the recorded one.
+            site.node_addresses.retain(|node, address| *node != self.node || *address == self.to);
         }
         if self.from != self.to && !self.is_master {
             record.state.apply(StateChange::MarkForReplacement { node: self.node.clone(), requested: true });

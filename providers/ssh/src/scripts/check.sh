@@ -4,16 +4,17 @@ export LC_ALL=C PATH="$PATH:/usr/sbin:/sbin"
 [ -d /run/systemd/system ] || echo 'lacks systemd'
 [ "$(uname -s)" = Linux ] || echo 'lacks Linux'
 
-# An active firewall, the ranges for which it allows everything, and its open ports.
+# An active firewall, the ranges for which it allows everything, and its open and rate-limited ports.
 if grep -qisE '^ENABLED="?yes' /etc/ufw/ufw.conf && command -v ufw >/dev/null; then
     echo 'ufw active'
-    ! grep -qE '^DEFAULT_INPUT_POLICY="?ACCEPT' /etc/default/ufw || printf '%s\n' 'ufw-input 0.0.0.0/0' 'ufw-port 1:65535/any'
     ! grep -qE '^DEFAULT_FORWARD_POLICY="?ACCEPT' /etc/default/ufw || printf '%s 0.0.0.0/0\n' ufw-forward ufw-forward-to
     # ufw stores a rule as ACTION PROTOCOL PORT DESTINATION SOURCE-PORT SOURCE DIRECTION.
     everything='allow any any 0.0.0.0/0 any ([0-9./]+) in( .*)?$'
     sed -nE "s,^### tuple ### $everything,ufw-input \1,p; s,^### tuple ### route:$everything,ufw-forward \1,p" /etc/ufw/user.rules
     sed -nE 's|^### tuple ### route:allow any any ([0-9./]+) any 0.0.0.0/0 in( .*)?$|ufw-forward-to \1|p
-        s|^### tuple ### allow[^ ]* ([a-z]+) ([0-9:,]+) .* in([_ ].*)?$|ufw-port \2/\1|p' /etc/ufw/user.rules
+        s|^### tuple ### allow[^ ]* ([a-z]+) ([0-9:,]+) .* in([_ ].*)?$|ufw-port \2/\1|p
+        s|^### tuple ### limit[^ ]* ([a-z]+) ([0-9:,]+) .* in([_ ].*)?$|ufw-port \2/\1 limit|p' /etc/ufw/user.rules
+    ! grep -qE '^DEFAULT_INPUT_POLICY="?ACCEPT' /etc/default/ufw || printf '%s\n' 'ufw-input 0.0.0.0/0' 'ufw-port 1:65535/any'
 fi
 if systemctl is-active --quiet firewalld.service 2>/dev/null; then
     link=$(awk '$2 == "00000000" {print $1; exit}' /proc/net/route)
@@ -46,7 +47,6 @@ for subject; do
 done
 # Releasing the host deletes these paths, so they must not contain existing files.
 find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
-ip -4 -oneline address show 2>/dev/null | awk -F '[ /]+' '{print "ipv4", $4}'
 # VPNs such as Tailscale and WireGuard keep their routes in tables of their own.
 ip -4 -oneline route show table all 2>/dev/null | sed 's/^/route /'
 # Each socket table is read once, because the kernel scans all its buckets. The state is 0A for a TCP listener, 07 for UDP.
