@@ -51,6 +51,7 @@ pub fn main() -> ExitCode {
         .and_then(|()| preferences::apply(&mut cli.global, &matches))
         .and_then(|()| commands::run(&mut cli))
         .unwrap_or_else(|error| exit::fail(&os_error::with_hint(error), &cli.global));
+    castrum_engine::ops::close_ssh_connections();
     ExitCode::from(exit::finish(code, &cli.global))
 }
 

@@ -126,8 +126,10 @@ fn init_records_a_confirmed_host_key_and_reports_duplicate_and_unfit_hosts() {
     assert!(twice.contains("are the same host"), "{twice}");
     assert!(!server.path("cluster.yaml").exists());
 
+    let earlier_logins = server.logins();
     let unfit = init(&server, &[&direct], program.into());
     assert!(unfit.contains("lacks systemd"), "{unfit}");
+    assert_eq!(server.logins(), earlier_logins + 1);
     let blueprint = std::fs::read_to_string(server.path("cluster.yaml")).unwrap();
     assert!(blueprint.contains(&server.host.public_line()), "{blueprint}");
 }

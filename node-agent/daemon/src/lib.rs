@@ -21,6 +21,7 @@ mod metrics;
 pub mod paths;
 mod preflight;
 pub mod recovery;
+pub mod relay;
 mod relay;
 pub mod renewal;
 pub mod self_update;

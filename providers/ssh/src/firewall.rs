@@ -65,6 +65,28 @@ impl Traffic {
             let message = format!("on machine `{machine}`, {name} does not allow the traffic of {clients}");
             Some(Failure { is_warning, ..Failure::unsupported(message).with_hint(hint) })
         });
+        failures.chain(self.rate_limits(machine, output)).collect()
+    }
+
+    /// Warns about each external port whose first matching rule is a `ufw limit`. Only SSH can do with so few connections.
+    fn rate_limits(&self, machine: &str, output: &ScriptOutput) -> Vec<Failure> {
+        let is_limited = |ports: &PortRange| {
+            let mut rules = output.values("ufw-port");
+            rules.find(|rule| opens(rule, *ports)).is_some_and(|rule| rule.ends_with(" limit"))
+        };
+        let is_ssh = |ports: &PortRange| ports.first == ports.last && Some(ports.first) == output.ssh_port;
+
+        let limited = self
+            .external
+            .iter()
+            .map(|external| external.ports)
+            .filter(|ports| is_limited(ports) && !is_ssh(ports));
+        let failures = limited.dedup().map(|ports| {
+            let port = format!("{}/{}", ports.numbers().replace('-', ":"), ports.protocol.as_str());
+            let message = format!("on machine `{machine}`, ufw refuses a client's sixth connection to port {port} in 30 seconds");
+            let hint = format!("on `{machine}`, replace the `LIMIT` rule for that port in `ufw status numbered` with `ufw allow {port}`");
+            Failure { is_warning: true, ..Failure::unsupported(message).with_hint(hint) }
+        });
         failures.collect()
     }
 
@@ -124,9 +146,9 @@ impl Traffic {
     }
 }
 
-/// Whether a rule such as `80,443/tcp` or `8000:8999/any` covers `ports`.
+/// Whether a rule such as `80,443/tcp` or `8000:8999/any limit` covers `ports`.
 fn opens(rule: &str, ports: PortRange) -> bool {
-    let (numbers, protocol) = rule.split_once('/').unwrap_or_default();
+    let (numbers, protocol) = rule.trim_suffix(" limit").split_once('/').unwrap_or_default();
     let covers = |range: &str| {
         let (first, last) = range.split_once([':', '-']).unwrap_or((range, range));
         first.parse::<u16>().is_ok_and(|first| first <= ports.first)
@@ -171,7 +193,7 @@ mod tests {
     fn ufw_must_allow_each_source_for_both_input_and_forwarding() {
         let sources = ["10.1.0.5", "10.1.0.6", "172.24.0.0/14"].map(|text| parse_range(text).unwrap());
         let text = "ufw active\nufw-input 0.0.0.0/0\nufw-forward 10.1.0.5\nufw-forward 172.24.0.0/16\n";
-        let mut output = ScriptOutput { own_address: None, text: text.to_owned() };
+        let mut output = ScriptOutput { text: text.to_owned(), ..ScriptOutput::default() };
         let traffic = Traffic { sources: sources.into(), ..Traffic::default() };
         let command = traffic.ufw(&output).unwrap();
         assert!(command.starts_with("for s in 10.1.0.6/32 172.24.0.0/14;"), "{command}");
@@ -188,7 +210,7 @@ mod tests {
         });
         let traffic = Traffic { external: external.into(), ..Traffic::default() };
         let text = "ufw active\nufw-port 22,80/tcp\nufw-port 443/udp\nufw-port 8000:8999/any\n";
-        let output = ScriptOutput { own_address: None, text: text.to_owned() };
+        let output = ScriptOutput { text: text.to_owned(), ..ScriptOutput::default() };
 
         assert_eq!(traffic.ufw(&output).unwrap(), "ufw allow 443/tcp");
         assert!(traffic.check("host", &output)[0].is_warning);

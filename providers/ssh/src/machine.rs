@@ -1,6 +1,5 @@
 //! Connects to one host over SSH and runs scripts on it.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +7,13 @@ use std::time::Duration;
 use castrum_model::resource::ExistingMachine;
 use castrum_provider::{Failure, FailureClass};
 use castrum_transport::{
-    Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Route, RouteRequest, Session, SshError, SshErrorKind,
+    Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Pool, Route, RouteRequest, SshError, SshErrorKind,
     command_line, parse_public_key,
 };
 
-const MAIN_ADDRESS: &str = include_str!("scripts/main-address.sh");
+use crate::address::HostAddresses;
+
+const ADDRESSES: &str = include_str!("scripts/addresses.sh");
 
 /// SSH identities, timeouts and concurrency for the provider.
 #[derive(Debug, Clone)]
@@ -25,6 +26,8 @@ pub struct SshOptions {
     pub key: Option<String>,
     /// The site's bastion, through which every host is reached.
     pub bastion: Option<Arc<Bastion>>,
+    /// The open connections. Options that share a pool log in to each host once.
+    pub pool: Pool,
     /// The user's home directory, for key paths that start with `~/`.
     pub home: PathBuf,
     /// The directory at which relative key paths start. Empty for the working directory.
@@ -33,7 +36,7 @@ pub struct SshOptions {
     pub connect: Duration,
     /// The timeout for a script. It must be long enough for releasing a host, which stops Castrum's services.
     pub script: Duration,
-    /// The maximum number of concurrent SSH sessions when all hosts are observed or checked.
+    /// How many hosts are observed or checked at once.
     pub parallel: usize,
 }
 
@@ -50,6 +53,7 @@ impl SshOptions {
             auth,
             key: None,
             bastion: None,
+            pool: Pool::default(),
             home: std::env::home_dir().unwrap_or_default(),
             base_dir: PathBuf::new(),
             connect: Duration::from_secs(20),
@@ -81,10 +85,12 @@ impl SshOptions {
     }
 }
 
-/// A script's standard output, and the host's end of the connection (from `SSH_CONNECTION`).
+/// A script's standard output, and the addresses of its host.
+#[derive(Default)]
 pub(crate) struct ScriptOutput {
-    /// The host's main IPv4 address replaces an end that is IPv6 or link-local.
-    pub(crate) own_address: Option<IpAddr>,
+    /// The port on which the host has received the SSH connection.
+    pub(crate) ssh_port: Option<u16>,
+    pub(crate) addresses: HostAddresses,
     pub(crate) text: String,
 }
 
@@ -103,30 +109,21 @@ pub(crate) async fn run_script(
     arguments: &[&str],
 ) -> Result<ScriptOutput, Failure> {
     let work = async {
-        let session = Session::open(&options.route(machine)?, options.connect).await?;
-        let sudo: &[&str] = if session.user() == "root" { &[] } else { &["sudo", "-n"] };
-        let shell = command_line(&[sudo, &["sh", "-s", "--"], arguments].concat())?;
+        let session = options.pool.session(&options.route(machine)?, options.connect).await?;
+        let shell = session.as_root(&command_line(&[&["exec", "sh", "-s", "--"], arguments].concat())?)?;
         let command = format!("echo \"$SSH_CONNECTION\" && {shell}");
-        let script = [MAIN_ADDRESS, script].concat();
-        let output = session.check(&command, script, &Limits::time_limit(options.script)).await?;
-        session.close().await;
-        Ok(output)
+        let script = [ADDRESSES, script].concat();
+        session.check(&command, script, &Limits::time_limit(options.script)).await
     };
     let output = work.await.map_err(|error| failure(&machine.address, &error))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let (connection, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    let (main_address, rest) = rest.split_once('\n').unwrap_or((rest, ""));
-
-    // A link-local IPv6 address ends in `%INTERFACE`.
-    let own_end = connection.split(' ').nth(2).and_then(|end| end.split('%').next()?.parse::<IpAddr>().ok());
-    let own_address =
-        own_end.map(|end| if is_supported(end) { end } else { main_address.parse().unwrap_or(end) });
-    Ok(ScriptOutput { own_address, text: rest.to_owned() })
-}
-
-/// Whether nodes can have this kind of address. The cluster's networks are IPv4, and the kubelet refuses a link-local address.
-pub(crate) fn is_supported(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V4(address) if !address.is_link_local())
+    let (addresses, rest) = rest.split_once('\n').unwrap_or((rest, ""));
+    Ok(ScriptOutput {
+        ssh_port: connection.split(' ').nth(3).and_then(|port| port.parse().ok()),
+        addresses: HostAddresses::parse(connection, addresses),
+        text: rest.to_owned(),
+    })
 }
 
 /// Converts and classifies an SSH error.

@@ -6,7 +6,7 @@ use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::resource::ExistingMachine;
 use castrum_provider::Failure;
-use castrum_transport::{Session, SshError};
+use castrum_transport::SshError;
 
 use crate::machine::{SshOptions, failure, run_script};
 use crate::preflight::destination;
@@ -19,7 +19,7 @@ pub struct SurveyedHost {
     pub identity: String,
     /// The default for an unsupported CPU, which `preflight` reports.
     pub architecture: Architecture,
-    /// The host's end of the SSH connection.
+    /// The node address that the host gets without a `privateAddress`.
     pub own_address: Option<IpAddr>,
     /// The primary address of each interface.
     pub addresses: Vec<Ipv4Addr>,
@@ -35,8 +35,8 @@ impl SurveyedHost {
         trusts: &dyn Fn(&str, &str) -> bool,
     ) -> Result<Self, Failure> {
         let route = options.route(&machine).map_err(|error| failure(&machine.address, &error))?;
-        match Session::open(&route, options.connect).await {
-            Ok(session) => session.close().await,
+        match options.pool.session(&route, options.connect).await {
+            Ok(_) => {}
             // `host_key` does not apply to a jump host.
             Err(SshError::HostKeyUnknown { address, found, line })
                 if address == route.destination().to_string() && trusts(&address, &found) =>
@@ -50,10 +50,10 @@ impl SurveyedHost {
         let cpu = output.values("machine").next();
         let architecture = Architecture::ALL.into_iter().find(|known| cpu == Some(known.machine()));
         Ok(Self {
+            own_address: output.addresses.node_address(&machine, None),
             machine,
             identity: output.values("identity").collect(),
             architecture: architecture.unwrap_or_default(),
-            own_address: output.own_address,
             addresses: output.values("address").filter_map(|text| text.parse().ok()).collect(),
             routes: output.values("route").filter_map(destination).collect(),
         })

@@ -114,6 +114,14 @@ impl Auth {
         self
     }
 
+    /// Text that differs if other identities are offered, also after a key file has been replaced.
+    pub(crate) fn key(&self) -> String {
+        let files = self.files.iter().chain(&self.certificates);
+        let modified: Vec<_> =
+            files.map(|file| file.metadata().and_then(|file| file.modified()).ok()).collect();
+        format!("{self:?} {modified:?}")
+    }
+
     /// The identities for jump hosts. Excludes in-memory keys, which are only for the destination.
     pub(crate) fn for_jump_host(&self) -> Self {
         Self { keys: Vec::new(), destination_key: None, ..self.clone() }

@@ -5,24 +5,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use russh::ChannelOpenFailure;
 use russh::keys::{HashAlg, PublicKey};
+use russh::{AlgorithmKind, ChannelOpenFailure};
 
 /// The result of the attempt that exceeds the server's `MaxAuthTries`.
-pub(crate) const TOO_MANY_IDENTITIES: &str =
-    "refused, and the server ended the session (too many identities?)";
+pub(crate) const TOO_MANY_IDENTITIES: &str = "refused, and the server ended the session (`MaxAuthTries`?)";
 
 /// An SSH error. It contains no secrets, because secrets are never part of a command line.
 ///
 /// `address` is `HOST:PORT`, and `found` is the fingerprint of the host key that the server presented.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum SshError {
     #[error("`{address}` cannot be reached")]
-    Unreachable { address: String, source: io::Error },
+    Unreachable { address: String, source: Arc<io::Error> },
     /// The TCP connection succeeded, but the SSH handshake failed.
     #[error("the SSH handshake with `{address}` failed")]
-    Handshake { address: String, source: russh::Error },
+    Handshake { address: String, source: Arc<russh::Error> },
     /// `reason` includes the command's standard error, but not its command line, which may hold a secret.
     #[error("the `ProxyCommand` for `{address}` did not connect: {reason}")]
     ProxyCommand { address: String, reason: String },
@@ -79,11 +78,11 @@ pub enum SshError {
     #[error("`{address}` cannot be reached from the bastion `{bastion}`")]
     UnreachableFromBastion { address: String, bastion: String },
     #[error("failed to read the command's input")]
-    Source(#[source] io::Error),
+    Source(#[source] Arc<io::Error>),
     #[error("the key `{name}` cannot be used: {reason}")]
     Key { name: String, reason: String },
     #[error("failed to read `{path}`")]
-    File { path: PathBuf, source: io::Error },
+    File { path: PathBuf, source: Arc<io::Error> },
     #[error("{location}: {reason}")]
     Config {
         /// Where the invalid SSH setting is: `FILE:LINE`, or the host that it applies to.
@@ -149,14 +148,7 @@ impl SshError {
             Self::UnreachableFromBastion { .. } => {
                 "check that the machine is running, and that routes and firewalls let the bastion reach it".into()
             }
-            Self::Handshake { source: russh::Error::NoCommonAlgo { .. }, .. } => {
-                "the server offers no supported algorithm; give it an `ed25519` host key".into()
-            }
-            Self::Handshake { source: russh::Error::IO(_) | russh::Error::Disconnect, .. } => {
-                "check that an SSH server listens on that port, and that it is not dropping connections because of \
-                 `MaxStartups` or a ban of this machine's address".into()
-            }
-            Self::Handshake { .. } => "check that an SSH server listens on that port".into(),
+            Self::Handshake { source, .. } => handshake_hint(source).into(),
             Self::ProxyCommand { .. } => "check that `ssh` can log in to this host without a prompt".into(),
             Self::AuthRefused { tried, .. } if tried.iter().any(|attempt| attempt.ends_with(TOO_MANY_IDENTITIES)) => {
                 "select one key with `key` in the blueprint, or with `IdentityFile` and `IdentitiesOnly` in `~/.ssh/config`".into()
@@ -200,10 +192,30 @@ impl SshError {
     }
 }
 
+fn handshake_hint(source: &russh::Error) -> &'static str {
+    match source {
+        russh::Error::NoCommonAlgo { kind: AlgorithmKind::Kex, .. } => {
+            "add `curve25519-sha256` to `KexAlgorithms` in that server's `sshd_config` and reload sshd"
+        }
+        russh::Error::NoCommonAlgo { kind: AlgorithmKind::Cipher | AlgorithmKind::Mac, .. } => {
+            "add `aes256-gcm@openssh.com` to `Ciphers` in that server's `sshd_config` and reload sshd"
+        }
+        russh::Error::NoCommonAlgo { .. } => {
+            "the server offers no supported algorithm; give it an `ed25519` host key"
+        }
+        russh::Error::IO(_) | russh::Error::Disconnect => {
+            "check that an SSH server listens on that port, and that it is not dropping connections because of \
+             `MaxStartups` or a ban of this machine's address"
+        }
+        _ => "check that an SSH server listens on that port",
+    }
+}
+
 fn unreachable_hint(source: &io::Error) -> Option<String> {
     let text = match source.kind() {
         io::ErrorKind::ConnectionRefused => {
-            "nothing listens on that port; is sshd running, and on this port?"
+            "is sshd running, and on this port? `ufw limit` also refuses connections until you pause for 30 seconds, and \
+             fail2ban does so for 10 minutes after failed logins"
         }
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
             "there is no route to the host; check the address and your VPN or `ProxyJump`"
@@ -222,7 +234,7 @@ pub(crate) fn read_if_exists(path: &Path) -> Result<String, SshError> {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {
             Ok(String::new())
         }
-        Err(source) => Err(SshError::File { path: path.to_owned(), source }),
+        Err(source) => Err(SshError::File { path: path.to_owned(), source: source.into() }),
     }
 }
 

@@ -74,6 +74,7 @@ pub(crate) fn is_supported(key: &PublicKey) -> bool {
 }
 
 /// A policy resolved for one host, so that no files are read during the handshake.
+#[derive(Clone, PartialEq)]
 pub(crate) struct HostKeyCheck {
     address: String,
     /// The name that a host certificate must list.

@@ -10,7 +10,7 @@ use crate::error::{SshError, read_if_exists};
 use crate::pattern;
 
 /// The keys on record for one host.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct RecordedKeys {
     pub(crate) trusted: Vec<PublicKey>,
     /// The keys that may sign the host's certificate (`@cert-authority`).

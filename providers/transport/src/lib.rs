@@ -3,8 +3,8 @@
 //! It is stricter than a general SSH client: it authenticates only with public keys, never prompts to accept
 //! a host key, applies timeouts, and fails all pending operations when a session dies.
 //!
-//! `ClientConfig` resolves a host to a `Route` of hops. `Session::open` connects along the route, and the
-//! `Session` runs commands, tunnels and shells. Routes can share one session to a `Bastion`.
+//! `ClientConfig` resolves a host to a `Route` of hops. A `Pool` keeps one connection to each hop, and
+//! returns a `Session`, which runs commands, tunnels and shells.
 
 mod auth;
 mod bastion;
@@ -13,6 +13,7 @@ mod error;
 mod host_key;
 mod known_hosts;
 mod pattern;
+mod pool;
 mod quote;
 mod route;
 mod session;
@@ -22,6 +23,7 @@ pub use bastion::Bastion;
 pub use config::{ClientConfig, HostSettings};
 pub use error::{ExitStatus, SshError, SshErrorKind, fingerprint};
 pub use host_key::{HostKeyPolicy, HostKeyProof, KnownHosts, parse_public_key};
+pub use pool::Pool;
 pub use quote::{command_line, quote};
 pub use route::{Hop, Route, RouteRequest, Target, parse_destination};
 pub use russh::keys::{PrivateKey, PublicKey};

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use itertools::Itertools as _;
+
 use crate::auth::Auth;
 use crate::bastion::Bastion;
 use crate::config::{ClientConfig, HostSettings};
@@ -47,12 +49,20 @@ pub struct Route {
     pub(crate) proxy_command: Option<String>,
     pub(crate) jumps: Vec<Hop>,
     pub(crate) last: Hop,
+    /// Whether a failed login is repeated only after a delay.
+    pub(crate) is_paced: bool,
 }
 
 impl Route {
     /// A route without jump hosts.
     pub fn direct(target: Target, auth: Auth, policy: HostKeyPolicy) -> Self {
-        Self { bastion: None, proxy_command: None, jumps: Vec::new(), last: Hop { target, auth, policy } }
+        Self {
+            bastion: None,
+            proxy_command: None,
+            jumps: Vec::new(),
+            last: Hop { target, auth, policy },
+            is_paced: true,
+        }
     }
 
     pub fn destination(&self) -> &Target {
@@ -81,6 +91,23 @@ impl Route {
     #[must_use]
     pub fn behind(self, bastion: Option<&Arc<Bastion>>) -> Self {
         Self { bastion: bastion.cloned(), ..self }
+    }
+
+    /// Repeats a failed login without a delay. For machines that are polled while they boot, and that limit no logins.
+    #[must_use]
+    pub fn unpaced(self) -> Self {
+        Self { is_paced: false, ..self }
+    }
+
+    /// Identifies the connection to the hop at `index`. Routes that begin alike share their first connections.
+    pub(crate) fn key(&self, index: usize) -> String {
+        let start = match &self.bastion {
+            Some(bastion) => bastion.route.as_ref().ok().map(|route| route.key(route.jumps.len())),
+            None => self.proxy_command.clone(),
+        };
+        let hops = self.jumps.iter().chain([&self.last]).take(index + 1);
+        let logins = hops.map(|Hop { target, auth, .. }| format!("{}@{target} {}", target.user, auth.key()));
+        start.into_iter().chain(logins).join("\n")
     }
 }
 
@@ -132,7 +159,7 @@ impl ClientConfig {
             }
         }
 
-        Ok(Route { bastion: None, proxy_command, jumps, last: self.hop(request, &settings) })
+        Ok(Route { bastion: None, proxy_command, jumps, last: self.hop(request, &settings), is_paced: true })
     }
 
     fn hop(&self, request: &RouteRequest, settings: &HostSettings) -> Hop {

@@ -8,22 +8,26 @@ pub(crate) mod tunnel;
 pub(crate) mod connect;
 mod launch;
 mod proxy;
+mod relay;
 mod stream;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use russh::client::Handle;
 use russh::keys::PublicKey;
-use tokio::sync::watch;
+use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::timeout;
 
 use crate::auth::Auth;
 use crate::error::SshError;
 use crate::host_key::HostKeyPolicy;
+use crate::pool::Pool;
 use crate::quote::quote;
 use crate::route::{Route, Target};
-use crate::session::connect::{Client, ConnectionInfo};
+use crate::session::channel::Channels;
+use crate::session::connect::{Client, ConnectionInfo, Link, Login};
+use crate::session::relay::Relay;
 use crate::session::stream::AbortOnDrop;
 
 /// How long a machine may take to start an interactive shell.
@@ -42,19 +46,29 @@ struct Inner {
     address: String,
     user: String,
     host_key: PublicKey,
-    /// Keeps the session to the jump host alive.
-    _via: Option<Session>,
+    /// How the connection was made, so that another one like it can be.
+    login: Login,
+    /// Locked while a channel for a command is requested, so that commands take turns.
+    channels: AsyncMutex<Channels>,
+    relay: AsyncMutex<Weak<Relay>>,
+}
+
+/// Sessions are equal if they share their connection.
+impl PartialEq for Session {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
 }
 
 impl Session {
-    /// Connects directly to `target` and authenticates, within `time_limit`.
+    /// Logs in to `target` directly, over a connection that no [`Pool`] shares.
     pub async fn connect(
         target: &Target,
         auth: &Auth,
         policy: HostKeyPolicy,
         time_limit: Duration,
     ) -> Result<Self, SshError> {
-        Self::open(&Route::direct(target.clone(), auth.clone(), policy), time_limit).await
+        Pool::default().session(&Route::direct(target.clone(), auth.clone(), policy), time_limit).await
     }
 
     /// The server as `HOST:PORT`.
@@ -74,10 +88,15 @@ impl Session {
         self.0.handle.is_closed()
     }
 
-    /// Wraps `script` in a command that runs as root, using passwordless `sudo` unless the user is root.
+    pub(crate) fn is_indirect(&self) -> bool {
+        matches!(self.0.login.link, Link::Bastion(_) | Link::Jump(_))
+    }
+
+    /// Wraps `script` in a command that runs as root, using passwordless `sudo` unless the user is root. It sets the usual
+    /// umask, because under that of a hardened host, services could not enter the directories that `script` creates.
     pub fn as_root(&self, script: &str) -> Result<String, SshError> {
         let sudo = if self.user() == "root" { "" } else { "sudo -n " };
-        Ok(format!("{sudo}sh -c {}", quote(script)?))
+        Ok(format!("{sudo}sh -c {}", quote(&format!("umask 022; {script}"))?))
     }
 
     /// Disconnects gracefully, and aborts the connection after at most 2 s. This closes all clones too.

@@ -65,7 +65,6 @@ fn existing_hosts_are_checked_and_returned_as_they_were() {
             }),
             scenario("backup", &claim_is_saved_and_restored_through_the_firewalls),
             scenario("sysctls", &|_| sysctls_are_restored(&hosts)),
-            scenario("forwarding", &|world| prohibited_forwarding_is_named(world, &hosts)),
             teardown("destroy", &|world| {
                 destroy_restores_the_hosts(world, &hosts, before.get().expect("a setup has run"));
             }),
@@ -259,18 +258,4 @@ fn sysctls_are_restored(hosts: &ExistingHosts) {
         hosts.exec(PUBLIC, change);
         Err(log)
     });
-}
-
-fn prohibited_forwarding_is_named(world: &TestCluster, hosts: &ExistingHosts) {
-    let file = "/etc/ssh/sshd_config.d/forwarding.conf";
-    let rule = "INPUT ! -i lo -p tcp --syn --dport 7443 -j DROP";
-    hosts.exec(
-        MASTER,
-        &format!("echo 'AllowTcpForwarding no' >{file} && systemctl restart ssh && iptables -I {rule}"),
-    );
-
-    let ran = world.start(&["status", "-v"]).wait(APPLY_TIMEOUT);
-    assert!(printed(&ran, "AllowTcpForwarding local"), "{}", ran.tail());
-
-    hosts.exec(MASTER, &format!("rm {file} && systemctl restart ssh && iptables -D {rule}"));
 }

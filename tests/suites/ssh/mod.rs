@@ -2,5 +2,6 @@
 
 mod bastion;
 mod first_apply;
+mod hardened_host;
 mod moved_host;
 mod unusual_hosts;

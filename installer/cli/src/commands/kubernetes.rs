@@ -62,6 +62,7 @@ pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     let issued = runtime.block_on(ops::issue_kubeconfig(&context, options))?;
     if issued.unreachable.is_none() {
         runtime.shutdown_background();
+        ops::close_ssh_connections();
         let file = inheritable_file(issued.text.as_bytes()).map_err(cannot_run)?;
         return Err(cannot_run(kubectl_command(&program, args, &file).exec()));
     }

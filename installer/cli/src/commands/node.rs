@@ -72,7 +72,11 @@ async fn logs(
     let node = context.node_named(node)?;
 
     match ops::node_session(&context, &node).await {
-        Ok(session) => exit_code(shell::command(&session, &command).await),
+        Ok(session) => {
+            let command =
+                session.as_root(&command).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+            exit_code(shell::command(&session, &command).await)
+        }
         Err(error) if follow => Err(error),
         Err(error) => {
             // The masters may have collected the logs of a node that cannot be reached.

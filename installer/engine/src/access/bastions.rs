@@ -13,6 +13,7 @@ use castrum_transport::Bastion;
 
 use crate::fleet::Bastions;
 use crate::notifier::Notifier;
+use crate::project::providers::SSH_POOL;
 
 /// The bastions of the declared sites, and of the former sites in `record`. Connects to none of them.
 pub(super) fn site_bastions(blueprint: &Blueprint, base_dir: &Path, record: &ClusterRecord) -> Bastions {
@@ -21,7 +22,7 @@ pub(super) fn site_bastions(blueprint: &Blueprint, base_dir: &Path, record: &Clu
     let bastions = declared.chain(former).filter_map(|(site, host)| {
         let host = host.as_ref()?;
         let route = SshOptions::from_environment(base_dir.to_owned()).and_then(|options| options.route(host));
-        Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route))))
+        Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route, SSH_POOL.clone()))))
     });
     bastions.collect()
 }

@@ -53,7 +53,7 @@ impl NodeMachine {
     }
 }
 
-/// Builds the shell command that prints the last `lines` of a node's log, or of one component's.
+/// Builds the shell command that prints the last `lines` of a node's log, or of one component's. It must run as root.
 pub fn log_command(
     stack: &Stack,
     component: Option<&str>,
@@ -62,7 +62,7 @@ pub fn log_command(
 ) -> Result<String, Error> {
     let unit = component.map(|name| unit_argument(stack, name)).transpose()?;
     let lines = format!("--lines={lines}");
-    let mut arguments = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
+    let mut arguments = vec!["exec", "journalctl", "--no-pager", "--output=short-iso", &lines];
     arguments.extend(unit.as_deref());
     arguments.extend(follow.then_some("--follow"));
     command_line(&arguments).with_class(ErrorClass::Other)

@@ -144,9 +144,9 @@ impl<'a> StartOver<'a> {
         let fleet = real_fleet(context, record, &context.trust(&record.pins.cluster_id)?)?;
         let session = fleet.session(&endpoint).await?;
 
-        let shell = if session.user() == "root" { "sh -s" } else { "sudo -n sh -s" };
+        let shell = session.as_root("exec sh -s").with_class(ErrorClass::Other)?;
         let output = session
-            .check(shell, FIND_WORKLOAD, &Limits::time_limit(SEARCH_TIMEOUT))
+            .check(&shell, FIND_WORKLOAD, &Limits::time_limit(SEARCH_TIMEOUT))
             .await
             .with_class(ErrorClass::Other)?;
         Ok(String::from_utf8_lossy(&output.stdout).lines().next().map(clean))

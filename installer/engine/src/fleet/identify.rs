@@ -113,7 +113,7 @@ async fn open(
     endpoint: &NodeEndpoint,
 ) -> Result<Session, SshError> {
     let direct = route(options, path, endpoint)?;
-    let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
+    let opened = options.ssh.pool.session(&direct, CONNECT_TIMEOUT).await;
     if !may_need_jump(endpoint) || !opened.as_ref().is_err_and(is_out_of_reach) {
         return opened;
     }
@@ -121,8 +121,8 @@ async fn open(
     for (path, master) in options.masters {
         let jump = route(options, path, master)?;
         // An error about the master's host key must not be taken for one about this machine's.
-        if Session::open(&jump, CONNECT_TIMEOUT).await.is_ok() {
-            return Session::open(&jump.then(direct), CONNECT_TIMEOUT).await;
+        if options.ssh.pool.session(&jump, CONNECT_TIMEOUT).await.is_ok() {
+            return options.ssh.pool.session(&jump.then(direct), CONNECT_TIMEOUT).await;
         }
     }
     opened

@@ -49,7 +49,13 @@ impl FleetShared {
         if let Some(machine) = &endpoint.existing {
             let route = self.options.ssh.route(machine).map_err(|error| classify(&error, false))?;
             let route = route.behind(self.options.bastions.get(&endpoint.site));
-            return Session::open(&route, CONNECT_TIMEOUT).await.map_err(|error| classify(&error, false));
+            return self
+                .options
+                .ssh
+                .pool
+                .session(&route, CONNECT_TIMEOUT)
+                .await
+                .map_err(|error| classify(&error, false));
         }
         let host_key_policy = self.host_key_policy(&endpoint.peer.name);
         let joined = matches!(host_key_policy, Ok(HostKeyPolicy::Pinned(_)));
@@ -69,7 +75,7 @@ impl FleetShared {
     /// Connects directly. If a node with the role `agent` and only a private address does not answer soon, also tries
     /// each master as a jump host.
     async fn connect(&self, endpoint: &NodeEndpoint, route: Route) -> Result<Session, SshError> {
-        let mut direct = Box::pin(Session::open(&route, CONNECT_TIMEOUT));
+        let mut direct = self.options.ssh.pool.session(&route, CONNECT_TIMEOUT);
         if !may_need_jump(endpoint) {
             return direct.await;
         }
@@ -103,7 +109,7 @@ impl FleetShared {
             };
             let Ok(jump) = self.hop(master.address, pinned) else { continue };
             let route = direct.clone().through(jump).behind(self.options.bastions.get(&master.site));
-            match Session::open(&route, CONNECT_TIMEOUT).await {
+            match self.options.ssh.pool.session(&route, CONNECT_TIMEOUT).await {
                 Ok(session) => return Some(session),
                 Err(error) => {
                     tracing::debug!(master = %master.peer.name, error = chain(&error), "failed to connect through jump host");
@@ -115,7 +121,7 @@ impl FleetShared {
 
     fn route(&self, endpoint: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
         let Hop { target, auth, policy } = self.hop(endpoint.address, host_keys)?;
-        Ok(Route::direct(target, auth, policy).behind(self.options.bastions.get(&endpoint.site)))
+        Ok(Route::direct(target, auth, policy).unpaced().behind(self.options.bastions.get(&endpoint.site)))
     }
 
     fn hop(&self, address: IpAddr, policy: HostKeyPolicy) -> Result<Hop, Failure> {

@@ -94,7 +94,7 @@ pub use crate::project::applied_inputs::StateLocation;
 pub use crate::project::blueprint_edit::BlueprintEdit;
 pub use crate::project::context::{ChartRepositories, Context};
 pub use crate::project::platform::PlatformSpec;
-pub use crate::project::providers::check_provider_name;
+pub use crate::project::providers::{check_provider_name, close_ssh_connections};
 pub use crate::project::variables::{read_variables, reread_variables};
 pub use crate::project::version_notes::{ClusterAge, support_notes};
 pub use crate::software::registry::PushedImage;

@@ -1,8 +1,9 @@
 //! Opens a provider by name: a built-in one, or an executable `castrum-provider-NAME`.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
+use castrum_artifacts::Cache;
 use castrum_config::hints;
 use castrum_config::watch::SSH_KEY_VARIABLE;
 use castrum_model::diagnostic::did_you_mean;
@@ -12,7 +13,7 @@ use castrum_provider::{
 };
 use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
-use castrum_transport::Bastion;
+use castrum_transport::{Bastion, Pool};
 use itertools::Itertools;
 
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -108,8 +109,18 @@ pub(crate) async fn open(
     }
 }
 
+/// The SSH connections of this process. A command loads its blueprint and opens its providers many times, and `watch` does so
+/// in each pass.
+pub(crate) static SSH_POOL: LazyLock<Pool> =
+    LazyLock::new(|| Pool::with_history(Cache::default_root().join("ssh")));
+
 /// The user's SSH configuration and identities, for the blueprint in `base_dir`.
 pub(crate) fn ssh_options(base_dir: PathBuf) -> Result<SshOptions, Error> {
     let options = SshOptions::from_environment(base_dir).with_class(ErrorClass::Other)?;
-    Ok(SshOptions { key: std::env::var(SSH_KEY_VARIABLE).ok(), ..options })
+    Ok(SshOptions { key: std::env::var(SSH_KEY_VARIABLE).ok(), pool: SSH_POOL.clone(), ..options })
+}
+
+/// Ends all SSH connections. Call it before the process ends, because a `ProxyCommand` would outlive it.
+pub fn close_ssh_connections() {
+    SSH_POOL.close();
 }

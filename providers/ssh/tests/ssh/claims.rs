@@ -20,14 +20,14 @@ use castrum_transport::{Auth, ClientConfig, Limits, Session};
 
 use crate::support::{KeyPair, Server, Setup, TIMEOUT};
 
-const OURS: [u8; 6] = [1; 6];
+pub const OURS: [u8; 6] = [1; 6];
 const THEIRS: [u8; 6] = [2; 6];
 
-fn path(number: usize) -> ResourcePath {
+pub fn path(number: usize) -> ResourcePath {
     format!("here/machine/masters-{number}").parse().unwrap()
 }
 
-fn machine(server: &Server) -> ExistingMachine {
+pub fn machine(server: &Server) -> ExistingMachine {
     ExistingMachine {
         address: server.address.clone(),
         node_name: None,
@@ -71,7 +71,7 @@ fn provider(
     SshProvider { cluster, hosts: ExistingHosts { machines, ..ExistingHosts::default() }, options }
 }
 
-fn site(cluster: [u8; 6], machines: &[ExistingMachine]) -> (SshProvider, Vec<EnsureRequest>) {
+pub fn site(cluster: [u8; 6], machines: &[ExistingMachine]) -> (SshProvider, Vec<EnsureRequest>) {
     let specs =
         machines.iter().enumerate().map(|(at, machine)| (path(at + 1), spec(at + 1, machine.clone())));
     let resources: BTreeMap<_, _> = specs.collect();

@@ -1,16 +1,26 @@
 //! The write half of an SSH channel, and the standard input that is sent on it.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use russh::client::Msg;
 use russh::{ChannelReadHalf, ChannelWriteHalf};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 use crate::error::SshError;
+use crate::pool::{RUNTIME, detached};
 use crate::session::Session;
 
 /// The maximum number of bytes that are read from a reader at once.
 const READ_CHUNK_SIZE: usize = 128 * 1024;
+/// How long a command waits for others to end, before it gets another connection. They may be waiting for it.
+const FREE_CHANNEL_TIMEOUT: Duration = Duration::from_secs(30);
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(20);
+const MAX_POLL_DELAY: Duration = Duration::from_secs(1);
 
 /// A command's standard input. Pass secrets here, never on the command line.
 pub struct Stdin(Source);
@@ -40,7 +50,8 @@ impl Stdin {
             Source::Pieces(pieces) => Ok(pieces.recv().await),
             Source::Reader(reader) => {
                 let mut buffer = BytesMut::with_capacity(READ_CHUNK_SIZE);
-                let length = reader.read_buf(&mut buffer).await.map_err(SshError::Source)?;
+                let length =
+                    reader.read_buf(&mut buffer).await.map_err(|error| SshError::Source(error.into()))?;
                 Ok((length > 0).then(|| buffer.freeze()))
             }
         }
@@ -108,27 +119,71 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // Closing is async, so it needs a task. Without a Tokio runtime, the session is ending anyway.
-        if let (Some(half), Ok(runtime)) = (self.half.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(async move {
+        // Closing is async, so it needs a task. The caller's runtime may be shutting down while the session goes on.
+        if let Some(half) = self.half.take() {
+            RUNTIME.spawn(async move {
                 let _ = half.close().await;
             });
         }
     }
 }
 
+/// What a session has learned about its server's limit on channels for commands (`MaxSessions`).
+#[derive(Default)]
+pub(crate) struct Channels {
+    has_opened: bool,
+    /// The connection for commands that this one has no room for.
+    overflow: Option<Session>,
+}
+
 impl Session {
-    pub(crate) async fn channel(&self) -> Result<(ChannelReadHalf, Writer), SshError> {
-        let channel = self.0.handle.channel_open_session().await;
-        let channel = channel.map_err(|error| match error {
-            russh::Error::ChannelOpenFailure(reason) => SshError::Refused {
-                address: self.address().to_owned(),
-                request: "a channel".to_owned(),
-                reason: format!("{reason:?}"),
-            },
-            _ => self.lost(),
+    /// Opens a channel for a command or a shell. If the connection has as many as the server allows, waits for one to end.
+    /// That takes polling: the server also counts a closed channel until its process has exited.
+    pub(crate) fn channel(&self) -> BoxFuture<'_, Result<(ChannelReadHalf, Writer), SshError>> {
+        async move {
+            let deadline = Instant::now() + FREE_CHANNEL_TIMEOUT;
+            let mut channels = self.0.channels.lock().await;
+
+            let mut delay = FIRST_POLL_DELAY;
+            let overflow = loop {
+                if let Some(channel) = self.request_channel().await? {
+                    channels.has_opened = true;
+                    return Ok(channel);
+                }
+                if !channels.has_opened {
+                    return Err(SshError::Refused {
+                        address: self.address().to_owned(),
+                        request: "a channel".to_owned(),
+                        reason: "`MaxSessions` in its `sshd_config` must not be 0".to_owned(),
+                    });
+                }
+
+                match &channels.overflow {
+                    Some(overflow) if !overflow.is_closed() => break overflow.clone(),
+                    _ if Instant::now() >= deadline => channels.overflow = Some(self.0.login.run().await?),
+                    _ => sleep(delay).await,
+                }
+                delay = (2 * delay).min(MAX_POLL_DELAY);
+            };
+
+            drop(channels);
+            overflow.channel().await
+        }
+        .boxed()
+    }
+
+    /// `None` if the server refuses.
+    async fn request_channel(&self) -> Result<Option<(ChannelReadHalf, Writer)>, SshError> {
+        let session = self.clone();
+        // A channel that opens after its caller has left must be closed again, which only its `Writer` does.
+        let opened = detached(async move {
+            let (reader, half) = session.0.handle.channel_open_session().await?.split();
+            Ok((reader, Writer { half: Some(half), session }))
         });
-        let (reader, half) = channel?.split();
-        Ok((reader, Writer { half: Some(half), session: self.clone() }))
+        match opened.await {
+            Ok(channel) => Ok(Some(channel)),
+            Err(russh::Error::ChannelOpenFailure(_)) => Ok(None),
+            Err(_) => Err(self.lost()),
+        }
     }
 }

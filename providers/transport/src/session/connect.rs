@@ -1,28 +1,29 @@
-//! Opens a session along a route: connects to each hop, verifies its host key and authenticates.
+//! Logs in to one host: connects, verifies the host key and authenticates.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-use backon::Retryable as _;
 use castrum_model::trust::HOST_KEY_PROOF_FILE;
 use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, ready};
 use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
-use russh::keys::{PublicKey, PublicKeyOrCertificate};
-use russh::{Channel, cipher, compression};
+use russh::keys::PublicKeyOrCertificate;
+use russh::{Channel, cipher, compression, kex};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch};
+use tokio::time::{sleep, timeout};
 
 use crate::auth::authenticate;
+use crate::bastion::Bastion;
 use crate::error::{SshError, fingerprint};
 use crate::host_key::{HostKeyCheck, HostKeyPolicy, key_line};
-use crate::route::{Hop, Route, Target};
+use crate::pool::detached;
+use crate::route::{Hop, Target};
 use crate::session::exec::Limits;
 use crate::session::proxy;
 use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
-use crate::session::tunnel::Tunnel;
 use crate::session::{Inner, Session};
 
 /// How long one address of a host may take to accept a connection, if there is another one to try.
@@ -38,23 +39,27 @@ const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(25);
 const CIPHERS: &[cipher::Name] = &[
     cipher::AES_256_GCM,
     cipher::CHACHA20_POLY1305,
+    cipher::AES_128_GCM,
     cipher::AES_256_CTR,
     cipher::AES_192_CTR,
     cipher::AES_128_CTR,
 ];
 /// How many bytes of the host key proof file are kept; the rest is dropped.
 const PROOF_BYTES: usize = 64 * 1024;
-/// Limits concurrent logins to jump hosts, which many routes share. By default, `sshd` drops connections at random once
-/// 10 are unauthenticated (`MaxStartups`).
-static JUMP_LOGINS: Semaphore = Semaphore::const_new(8);
-/// The delay before the second attempt to log in to a jump host. It doubles with each attempt.
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Key exchanges besides the default ones of `russh`. Some hardened servers allow only the large groups.
+const FURTHER_KEY_EXCHANGES: [kex::Name; 2] = [kex::DH_G16_SHA512, kex::DH_G18_SHA512];
+/// Limits concurrent logins through a `ProxyCommand`, each of which may log in to the same jump host. By default, `sshd`
+/// drops connections at random once 10 are unauthenticated (`MaxStartups`).
+static PROXY_LOGINS: Semaphore = Semaphore::const_new(8);
+/// The delays before further connections to a host that drops them in the handshake. They are few, because of `ufw limit`.
+const DROP_RETRY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(200), Duration::from_millis(600), Duration::from_secs(2)];
 
 /// Connection state that the `russh` handler shares with the session.
 #[derive(Default)]
 pub(crate) struct ConnectionInfo {
     /// The accepted host key, which must not change on rekeying.
-    pub(crate) host_key: OnceLock<PublicKey>,
+    host_key: OnceLock<PublicKeyOrCertificate>,
     /// Why the host key was refused.
     refusal: Mutex<Option<SshError>>,
     /// How the session ended.
@@ -74,7 +79,13 @@ impl client::Handler for Client {
 
     async fn check_server_key(&mut self, presented: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
         match self.check.check(presented) {
-            Ok(()) => Ok(self.info.host_key.set(presented.public_key()).is_ok()),
+            Ok(()) => {
+                let accepted = match presented {
+                    PublicKeyOrCertificate::Certificate(certificate) => certificate.clone().into(),
+                    PublicKeyOrCertificate::PublicKey { key, .. } => key.clone().into(),
+                };
+                Ok(self.info.host_key.set(accepted).is_ok())
+            }
             Err(refusal) => {
                 *self.info.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
                 Ok(false)
@@ -178,94 +189,106 @@ impl client::Handler for Client {
     }
 }
 
-/// What the last host of a route is used for.
-#[derive(Clone, Copy)]
-pub(crate) enum LastHop {
-    Destination,
-    JumpHost,
+/// What carries the connection to a host.
+#[derive(Clone)]
+pub(crate) enum Link {
+    Direct,
+    /// The command line of a `ProxyCommand`.
+    Command(String),
+    Bastion(Arc<Bastion>),
+    Jump(Session),
 }
 
-impl Session {
-    /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together, except for the proof
-    /// of the last hop's host key: the first command on a booting machine waits long for its login session. While too many
-    /// logins to jump hosts are in progress, this one first waits for up to another `time_limit`. A host that is
-    /// still authenticating the user at the limit gets four times as long in all.
-    pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
-        let Target { address, port, .. } = &route.jumps.first().unwrap_or(&route.last).target;
-        let tunnel = match &route.bastion {
-            Some(bastion) => Some(bastion.tunnel(address, *port, time_limit).boxed().await?),
-            None => None,
-        };
-        Self::open_after(tunnel, route, LastHop::Destination, time_limit).await
+/// Everything that a login to one host needs.
+#[derive(Clone)]
+pub(crate) struct Login {
+    pub(crate) hop: Hop,
+    pub(crate) link: Link,
+    /// The hop's policy, resolved.
+    pub(crate) check: HostKeyCheck,
+    /// A host that is still authenticating the user at this limit gets four times as long in all. It does not cover the proof
+    /// of the host key: the first command on a booting machine waits long for its login session.
+    pub(crate) time_limit: Duration,
+}
+
+type Connecting<'a> = BoxFuture<'a, Result<Box<dyn ByteStream>, SshError>>;
+
+impl Login {
+    pub(crate) fn new(hop: &Hop, link: Link, time_limit: Duration) -> Result<Self, SshError> {
+        Ok(Self { check: HostKeyCheck::new(&hop.policy, &hop.target)?, hop: hop.clone(), link, time_limit })
     }
 
-    /// Like [`Self::open`], but ignores the route's bastion. `tunnel`, if given, is connected to the first hop.
-    pub(crate) async fn open_after(
-        tunnel: Option<Tunnel>,
-        route: &Route,
-        last_hop: LastHop,
-        time_limit: Duration,
-    ) -> Result<Self, SshError> {
-        // After the time limit, the login starts without a permit, so that its own error is reported.
-        let is_indirect = !route.jumps.is_empty() || route.proxy_command.is_some();
-        let permit = if is_indirect { timeout(time_limit, JUMP_LOGINS.acquire()).await.ok() } else { None };
+    /// Opens a new connection. It runs on the pool's runtime, which must also drive the connection.
+    pub(crate) fn run(&self) -> BoxFuture<'static, Result<Session, SshError>> {
+        // Other clients, such as scanners, can fill the `MaxStartups` of any server.
+        fn was_dropped(error: &SshError) -> bool {
+            let SshError::Handshake { source, .. } = error else { return false };
+            matches!(**source, russh::Error::IO(_) | russh::Error::Disconnect)
+        }
 
-        let (mut stream, proxy_log): (Option<Box<dyn ByteStream>>, _) = match (tunnel, &route.proxy_command) {
-            (Some(tunnel), _) => (Some(Box::new(tunnel)), None),
-            (None, Some(command)) => {
-                let (stream, log) =
-                    proxy::spawn(command, &route.jumps.first().unwrap_or(&route.last).target)?;
-                (Some(stream), Some(log))
+        let login = self.clone();
+        let work = async move {
+            let mut result = login.connect().await;
+            for delay in DROP_RETRY_DELAYS {
+                if result.as_ref().is_err_and(was_dropped) {
+                    sleep(delay).await;
+                    result = login.connect().await;
+                }
             }
-            (None, None) => (None, None),
+
+            let session = result?;
+            session.prove_host_key(&login.hop.policy).await?;
+            Ok(session)
         };
+        detached(work.boxed()).boxed()
+    }
 
-        let phase = watch::Sender::new(Phase::Connecting(route.last.target.to_string()));
-        let deadline = Instant::now() + time_limit;
-        let work = async {
-            let mut via = None;
-            for hop in &route.jumps {
-                let jump = match stream.take() {
-                    Some(stream) => open_hop(hop, Some(stream), via, &phase).await?,
-                    None => open_jump_host(hop, via, deadline, &phase).await?,
-                };
-                via = Some(prove_host_key(jump, &hop.policy).await?);
+    async fn connect(&self) -> Result<Session, SshError> {
+        let target = &self.hop.target;
+        match &self.link {
+            Link::Direct => self.open(open_tcp(target).boxed()).await,
+            Link::Jump(jump) => {
+                let tunnel = async { Ok(boxed(jump.open_tunnel(&target.address, target.port).await?)) };
+                self.open(tunnel.boxed()).await
             }
-
-            // The logins to jump hosts are done, except for one that a `ProxyCommand` may make by itself.
-            let mut permit = permit;
-            if !route.jumps.is_empty() {
-                drop(permit.take());
+            Link::Bastion(bastion) => {
+                let tunnel = bastion.tunnel(&target.address, target.port, self.time_limit).await?;
+                self.open(ready(Ok(boxed(tunnel))).boxed()).await
             }
-
-            match (stream, last_hop) {
-                (None, LastHop::JumpHost) => open_jump_host(&route.last, via, deadline, &phase).await,
-                (stream, _) => open_hop(&route.last, stream, via, &phase).await,
+            Link::Command(command) => {
+                // After the time limit, the login starts without a permit, so that its own error is reported.
+                let _permit = timeout(self.time_limit, PROXY_LOGINS.acquire()).await.ok();
+                let (stream, log) = proxy::spawn(command, target)?;
+                match self.open(ready(Ok(stream)).boxed()).await {
+                    Ok(session) => Ok(session),
+                    Err(error) => Err(log.explain(error).await),
+                }
             }
-        };
+        }
+    }
 
+    /// Waits for `stream`, and opens a session over it within the time limit.
+    async fn open(&self, stream: Connecting<'_>) -> Result<Session, SshError> {
+        let phase = watch::Sender::new(Phase::Connecting(self.hop.target.to_string()));
         // Box the large handshake future so that it does not bloat every caller's future.
-        let mut work = work.boxed();
-        let mut after = time_limit;
-        let mut result = timeout_at(deadline, &mut work).await;
+        let mut work = async { handshake(self, stream.await?, &phase).await }.boxed();
+
+        let mut after = self.time_limit;
+        let mut result = timeout(self.time_limit, &mut work).await;
         // A host that has completed the handshake is up, but may be overloaded. That is when operators need to log in.
         if result.is_err() && matches!(*phase.borrow(), Phase::Authenticating { .. }) {
-            after += 3 * time_limit;
-            result = timeout(3 * time_limit, &mut work).await;
+            after += 3 * self.time_limit;
+            result = timeout(3 * self.time_limit, &mut work).await;
         }
-        drop(work);
-
-        let result = result
-            .unwrap_or_else(|_| Err(SshError::TimedOut { operation: phase.borrow().to_string(), after }));
-        match (result, proxy_log) {
-            (Ok(session), _) => prove_host_key(session, &route.last.policy).await,
-            (Err(error), Some(log)) => Err(log.explain(error).await),
-            (Err(error), None) => Err(error),
-        }
+        result.unwrap_or_else(|_| Err(SshError::TimedOut { operation: phase.borrow().to_string(), after }))
     }
 }
 
-/// How far a login has come, with the address of the current hop.
+fn boxed(stream: impl ByteStream + 'static) -> Box<dyn ByteStream> {
+    Box::new(stream)
+}
+
+/// How far a login has come, with the host's address.
 #[derive(derive_more::Display)]
 enum Phase {
     #[display("connecting to `{_0}`")]
@@ -276,47 +299,23 @@ enum Phase {
     Authenticating { user: String, address: String },
 }
 
-/// Like [`open_hop`], but reconnects until shortly before `deadline` while the host drops the connection in the handshake.
-///
-/// [`JUMP_LOGINS`] cannot prevent such drops: `sshd` also counts the connections of other clients, and it counts a login
-/// for a moment after it has told the client of its success.
-async fn open_jump_host(
-    hop: &Hop,
-    via: Option<Session>,
-    deadline: Instant,
+/// Keeps `phase` up to date for the timeout message.
+async fn handshake(
+    login: &Login,
+    inner: Box<dyn ByteStream>,
     phase: &watch::Sender<Phase>,
 ) -> Result<Session, SshError> {
-    let delays = std::iter::successors(Some(FIRST_RETRY_DELAY), |delay| Some(*delay * 2))
-        .take_while(|delay| Instant::now() + *delay * 2 < deadline);
-    let was_dropped = |error: &SshError| {
-        matches!(error, SshError::Handshake { source: russh::Error::IO(_) | russh::Error::Disconnect, .. })
-    };
-    (|| open_hop(hop, None, via.clone(), phase)).retry(delays).when(was_dropped).await
-}
-
-/// Opens a session to one host, over `stream` or through `via` if given. Keeps `phase` up to date for the timeout message.
-async fn open_hop(
-    hop: &Hop,
-    stream: Option<Box<dyn ByteStream>>,
-    via: Option<Session>,
-    phase: &watch::Sender<Phase>,
-) -> Result<Session, SshError> {
+    let Login { hop, check, .. } = login;
     let address = hop.target.to_string();
     let user = hop.target.user.clone();
-    let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
-    phase.send_replace(Phase::Connecting(address.clone()));
     let abort = AbortOnDrop::default();
-    let inner = match stream {
-        Some(stream) => stream,
-        None => open_stream(&hop.target, via.as_ref()).await?,
-    };
     let stream = AbortableStream { inner, abort: abort.0.clone() };
 
     phase.send_replace(Phase::Handshake(address.clone()));
     let info = Arc::new(ConnectionInfo::default());
     let (alive, closed) = watch::channel(());
-    let config = Arc::new(protocol_config(&check));
-    let client = Client { check, info: info.clone(), _alive: alive };
+    let config = Arc::new(protocol_config(check));
+    let client = Client { check: check.clone(), info: info.clone(), _alive: alive };
     let handshake_error = |source| {
         let refusal = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
         let address = address.clone();
@@ -325,22 +324,32 @@ async fn open_hop(
             russh::Error::UnknownKey => {
                 SshError::HostCertificate { address, reason: "it is a user certificate".to_owned() }
             }
-            source => SshError::Handshake { address, source },
+            source => SshError::Handshake { address, source: Arc::new(source) },
         })
     };
     let mut handle = client::connect_stream(config, stream, client).await.map_err(handshake_error)?;
 
     phase.send_replace(Phase::Authenticating { user: user.clone(), address: address.clone() });
     authenticate(&mut handle, &address, &user, &hop.auth).await?;
-    let host_key = info.host_key.get().cloned().ok_or_else(|| handshake_error(russh::Error::Inconsistent))?;
-    Ok(Session(Arc::new(Inner { abort, handle, info, closed, address, user, host_key, _via: via })))
+    let host_key =
+        info.host_key.get().ok_or_else(|| handshake_error(russh::Error::Inconsistent))?.public_key();
+    Ok(Session(Arc::new(Inner {
+        abort,
+        handle,
+        info,
+        closed,
+        address,
+        user,
+        host_key,
+        login: login.clone(),
+        channels: AsyncMutex::default(),
+        relay: AsyncMutex::default(),
+    })))
 }
 
-async fn open_stream(target: &Target, via: Option<&Session>) -> Result<Box<dyn ByteStream>, SshError> {
-    if let Some(via) = via {
-        return Ok(Box::new(via.open_tunnel(&target.address, target.port).await?));
-    }
-    let unreachable = |source| SshError::Unreachable { address: target.to_string(), source };
+async fn open_tcp(target: &Target) -> Result<Box<dyn ByteStream>, SshError> {
+    let unreachable =
+        |source| SshError::Unreachable { address: target.to_string(), source: Arc::new(source) };
     let addresses = lookup_host((target.address.as_str(), target.port)).await.map_err(unreachable)?.collect();
     let stream = connect_to_any(addresses).await.map_err(unreachable)?;
     stream.set_nodelay(true).map_err(unreachable)?;
@@ -371,6 +380,7 @@ fn protocol_config(check: &HostKeyCheck) -> client::Config {
     // Disable compression, because large payloads are already compressed.
     config.preferred.compression = (&[compression::NONE]).into();
     config.preferred.cipher = CIPHERS.into();
+    config.preferred.kex.to_mut().extend(FURTHER_KEY_EXCHANGES);
     config.keepalive_interval = Some(KEEPALIVE);
     config.keepalive_max = KEEPALIVES_MISSED;
     config.inactivity_timeout = Some(INACTIVITY_TIMEOUT);
@@ -378,20 +388,37 @@ fn protocol_config(check: &HostKeyCheck) -> client::Config {
     config
 }
 
-/// Reads and verifies the host's proof of its key if `policy` requires one, before the caller receives the session.
-async fn prove_host_key(session: Session, policy: &HostKeyPolicy) -> Result<Session, SshError> {
-    let HostKeyPolicy::Proven(verifier) = policy else { return Ok(session) };
-    let address = session.address().to_owned();
-    let found = fingerprint(session.host_key());
-    let limits = Limits { stdout: PROOF_BYTES, ..Limits::default() };
-    let output = session.exec(&format!("cat {HOST_KEY_PROOF_FILE}"), (), &limits).await?;
-    if !output.status.is_success() {
-        return Err(SshError::HostKeyProofMissing { address, found });
+impl Session {
+    /// Whether the host has a key that `login` trusts, and still has this connection, which a reboot ends unnoticed.
+    /// Fails if the host does not answer within the time limit.
+    pub(crate) async fn can_replace(&self, login: &Login) -> Result<bool, SshError> {
+        let Login { hop, check, time_limit, .. } = login;
+        let is_trusted = self.0.info.host_key.get().is_some_and(|key| check.check(key).is_ok());
+        if !is_trusted {
+            return Ok(false);
+        }
+
+        let ping = async { Ok(self.0.handle.send_ping().await.is_ok()) };
+        let is_sent =
+            self.within(*time_limit, "waiting for a sign of life from the SSH server", ping).await?;
+        let is_alive = is_sent && self.0.info.end.get().is_none() && !self.is_closed();
+        Ok(is_alive && self.prove_host_key(&hop.policy).await.is_ok())
     }
-    let proof = String::from_utf8_lossy(&output.stdout);
-    let verdict = verifier.verify(&key_line(session.host_key()), &proof).await;
-    verdict.map_err(|reason| SshError::HostKeyUnproven { address, found, reason })?;
-    Ok(session)
+
+    /// Reads and verifies the host's proof of its key if `policy` requires one, before the caller receives the session.
+    async fn prove_host_key(&self, policy: &HostKeyPolicy) -> Result<(), SshError> {
+        let HostKeyPolicy::Proven(verifier) = policy else { return Ok(()) };
+        let address = self.address().to_owned();
+        let found = fingerprint(self.host_key());
+        let limits = Limits { stdout: PROOF_BYTES, ..Limits::default() };
+        let output = self.exec(&format!("cat {HOST_KEY_PROOF_FILE}"), (), &limits).await?;
+        if !output.status.is_success() {
+            return Err(SshError::HostKeyProofMissing { address, found });
+        }
+        let proof = String::from_utf8_lossy(&output.stdout);
+        let verdict = verifier.verify(&key_line(self.host_key()), &proof).await;
+        verdict.map_err(|reason| SshError::HostKeyUnproven { address, found, reason })
+    }
 }
 
 #[cfg(test)]

@@ -66,7 +66,9 @@ impl ProxyLog {
     /// Adds the command's standard error to `error`, if the command may have caused that error.
     pub(super) async fn explain(mut self, error: SshError) -> SshError {
         match &error {
-            SshError::Handshake { source: russh::Error::NoCommonAlgo { .. }, .. } => return error,
+            SshError::Handshake { source, .. } if matches!(**source, russh::Error::NoCommonAlgo { .. }) => {
+                return error;
+            }
             SshError::Handshake { address, .. } if *address == self.address => {}
             SshError::TimedOut { operation, .. } if operation.contains(&self.address) => {}
             _ => return error,

@@ -1,21 +1,25 @@
-//! TCP forwarding (`direct-tcpip`) as an async byte stream.
+//! TCP forwarding as an async byte stream.
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use russh::client::Msg;
-use russh::{ChannelOpenFailure, ChannelStream};
+use futures_util::FutureExt as _;
+use russh::ChannelOpenFailure;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::SshError;
+use crate::pool::{RUNTIME, detached};
 use crate::session::Session;
+use crate::session::relay::Relay;
+use crate::session::stream::ByteStream;
 
-/// A tunnel (`direct-tcpip`). It keeps its session alive and fails when the session ends. The caller must
-/// keep reading, because unread data blocks the whole session.
+/// A TCP connection over SSH. It keeps its session alive and fails when the session ends.
 pub struct Tunnel {
-    stream: ChannelStream<Msg>,
+    stream: Box<dyn ByteStream>,
+    _relay: Option<Arc<Relay>>,
     session: Session,
     /// Futures that complete when the session ends: index 0 for reading, 1 for writing. A shared future would
     /// wake only the task that polled it last.
@@ -24,31 +28,67 @@ pub struct Tunnel {
 }
 
 impl Session {
-    /// Opens a TCP connection from the remote machine to `host` on `port`, forwarded over this session.
+    /// Opens a TCP connection from the node to `host` on `port`, forwarded over this session. If the SSH server prohibits that,
+    /// the node agent relays the connection, but only to loopback.
     pub async fn tunnel(&self, host: &str, port: u16, time_limit: Duration) -> Result<Tunnel, SshError> {
-        self.within(time_limit, &format!("a tunnel to `{host}:{port}`"), self.open_tunnel(host, port)).await
+        let session = self.clone();
+        let host = host.to_owned();
+        let destination = format!("{host}:{port}");
+        let operation = format!("a tunnel to `{destination}`");
+
+        let open = async move {
+            if !session.has_relay().await {
+                match session.open_tunnel(&host, port).await {
+                    Err(SshError::ForwardingProhibited { .. }) => {}
+                    forwarded => return forwarded,
+                }
+            }
+            let (stream, relay) = session.relay(&destination).await?;
+            Ok(Tunnel::new(session, stream, Some(relay)))
+        };
+        self.within(time_limit, &operation, detached(open.boxed())).await
     }
 
+    /// Opens a `direct-tcpip` channel.
     pub(crate) async fn open_tunnel(&self, host: &str, port: u16) -> Result<Tunnel, SshError> {
-        let opened = self.0.handle.channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0).await;
-        let address = self.address().to_owned();
-        let destination = format!("{host}:{port}");
-        let channel = opened.map_err(|error| match error {
-            russh::Error::ChannelOpenFailure(ChannelOpenFailure::AdministrativelyProhibited) => {
-                SshError::ForwardingProhibited { address, destination }
+        let session = self.clone();
+        let host = host.to_owned();
+
+        // A channel that opens after its caller has left must be closed again, which only its `Tunnel` does.
+        let open = async move {
+            let opened = session.0.handle.channel_open_direct_tcpip(&host, port.into(), "127.0.0.1", 0).await;
+            let destination = format!("{host}:{port}");
+            match opened {
+                Ok(channel) => Ok(Tunnel::new(session, Box::new(channel.into_stream()), None)),
+                Err(russh::Error::ChannelOpenFailure(ChannelOpenFailure::AdministrativelyProhibited)) => {
+                    Err(session.prohibited(&destination))
+                }
+                Err(russh::Error::ChannelOpenFailure(reason)) => Err(SshError::TunnelRefused {
+                    address: session.address().to_owned(),
+                    destination,
+                    reason,
+                }),
+                Err(_) => Err(session.lost()),
             }
-            russh::Error::ChannelOpenFailure(reason) => {
-                SshError::TunnelRefused { address, destination, reason }
-            }
-            _ => self.lost(),
-        });
-        let stream = channel?.into_stream();
-        let closed = [self.closed(), self.closed()].map(|closed| Box::pin(closed) as Pin<Box<_>>);
-        Ok(Tunnel { stream, session: self.clone(), closed, was_lost: false })
+        };
+        detached(open).await
+    }
+}
+
+impl Drop for Tunnel {
+    fn drop(&mut self) {
+        // `russh` closes the channel in a task on the current runtime, which may be shutting down while the session goes on.
+        let stream = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
+        RUNTIME.spawn(async move { drop(stream) });
     }
 }
 
 impl Tunnel {
+    fn new(session: Session, stream: Box<dyn ByteStream>, relay: Option<Arc<Relay>>) -> Self {
+        let closed = [session.closed(), session.closed()].map(|closed| Box::pin(closed) as Pin<Box<_>>);
+        Self { stream, _relay: relay, session, closed, was_lost: false }
+    }
+
     fn lost(&self) -> io::Error {
         io::Error::new(io::ErrorKind::ConnectionReset, self.session.lost())
     }

@@ -182,6 +182,29 @@ impl Server {
         panic!("no server: {}", std::fs::read_to_string(self.path("log")).unwrap_or_default());
     }
 
+    /// How many logins sshd has accepted, by its own log.
+    pub fn logins(&self) -> usize {
+        self.count_in_log("Accepted publickey")
+    }
+
+    pub fn count_in_log(&self, text: &str) -> usize {
+        std::fs::read_to_string(self.path("log")).unwrap().matches(text).count()
+    }
+
+    /// Runs a script as root among the server's files and in its network, without SSH. Returns its output.
+    pub fn shell(&self, script: &str) -> String {
+        let sshd = descendants(self.process.id())[0].to_string();
+        run(&["nsenter", "--target", &sshd, "--mount", "--net", "--pid", "sh", "-ec", script])
+    }
+
+    /// A server in a network of its own, behind ufw with the rule of `ufw limit ssh`.
+    pub fn behind_ufw_limit() -> Self {
+        let mut server = Self::with(&Setup { own_network: true, ..Setup::default() });
+        server.link_from_here();
+        server.shell("ufw limit ssh; ufw --force enable");
+        server
+    }
+
     pub fn wait_for(&self, line: &str) {
         let until = Instant::now() + TIMEOUT;
         while !std::fs::read_to_string(self.path("log")).unwrap().contains(line) {

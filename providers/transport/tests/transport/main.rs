@@ -2,9 +2,11 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod hardening;
 mod login_shells;
 mod networks;
 mod openssh;
+mod pool;
 mod sessions;
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,12 +1,11 @@
 //! Tests with hosts in separate network namespaces: jump hosts and link failure.
 
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use castrum_transport::{
-    Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Route, RouteRequest, Session, SshError, SshErrorKind,
-    Stdin,
+    Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Pool, Route, RouteRequest, Session, SshError,
+    SshErrorKind, Stdin,
 };
 
 use crate::support::{KeyPair, Server, Setup, TIMEOUT};
@@ -46,7 +45,7 @@ fn request() -> RouteRequest {
 async fn host_is_reached_through_a_jump_host() {
     let (jump_host, inner) = jump_host_and_inner();
     let config = config(&jump_host, &inner);
-    let session = Session::open(&config.route(&request()).unwrap(), TIMEOUT).await.unwrap();
+    let session = Pool::default().session(&config.route(&request()).unwrap(), TIMEOUT).await.unwrap();
     assert_eq!(session.host_key().key_data(), inner.host.public().key_data());
     let counted = session.check("wc -c", vec![1; 5_000_000], &Limits::default()).await.unwrap();
     assert_eq!(&counted.stdout[..], b"5000000\n");
@@ -70,22 +69,23 @@ async fn key_of_the_destination_does_not_replace_the_keys_of_the_jump_host() {
     let auth =
         Auth::default().with_files([jump_host.client.0.clone()]).with_destination_key(inner.client.0.clone());
     let route = config.route(&RouteRequest { name: inner.address.clone(), auth, ..request() }).unwrap();
-    Session::open(&route, TIMEOUT).await.unwrap();
+    Pool::default().session(&route, TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_sessions_share_a_jump_host_with_the_default_connection_limit() {
-    let mut jump_host = isolated_server();
-    jump_host.link_from_here();
-    let mut inner =
-        Server::with(&Setup { own_network: true, config: "MaxStartups 100\n".into(), ..Setup::default() });
-    inner.link_from(&jump_host);
-    let route = config(&jump_host, &inner).route(&request()).unwrap();
-    // With these unauthenticated connections of other clients, the jump host drops about a third of the logins.
-    let _others: Vec<_> =
-        (0..7).map(|_| TcpStream::connect((jump_host.address.as_str(), jump_host.port)).unwrap()).collect();
-    let logins = (0..32).map(|_| Session::open(&route, Duration::from_mins(2)));
+async fn routes_through_one_jump_host_share_its_login() {
+    let (jump_host, inner) = jump_host_and_inner();
+    let config = config(&jump_host, &inner);
+    let pool = Pool::default();
+
+    // Each key makes a login of its own to the inner host.
+    let logins = ["a", "b", "c"].map(|name| {
+        let auth = Auth::default().with_key(KeyPair::new(inner.path(name), "ed25519", "").private());
+        pool.session(&config.route(&RouteRequest { auth, ..request() }).unwrap(), TIMEOUT)
+    });
     futures_util::future::try_join_all(logins).await.unwrap();
+
+    assert_eq!((jump_host.logins(), inner.logins()), (1, 3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,7 +102,7 @@ async fn host_key_of_every_hop_is_verified() {
         (jump_host.host.public_line(), other.clone(), &inner),
     ] {
         known(&gate_key, &inner_key);
-        let error = Session::open(&config.route(&request()).unwrap(), TIMEOUT).await.unwrap_err();
+        let error = Pool::default().session(&config.route(&request()).unwrap(), TIMEOUT).await.unwrap_err();
         assert_eq!(error.kind(), SshErrorKind::HostKey);
         assert!(error.to_string().contains(&liar.address), "{error}");
     }
@@ -111,8 +111,10 @@ async fn host_key_of_every_hop_is_verified() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_is_lost_when_the_jump_host_dies() {
     let (mut jump_host, inner) = jump_host_and_inner();
-    let session =
-        Session::open(&config(&jump_host, &inner).route(&request()).unwrap(), TIMEOUT).await.unwrap();
+    let session = Pool::default()
+        .session(&config(&jump_host, &inner).route(&request()).unwrap(), TIMEOUT)
+        .await
+        .unwrap();
     let limits = Limits::default();
     let running = session.exec("sleep 1000", (), &limits);
     let death = async {
@@ -148,7 +150,11 @@ async fn dead_link_is_detected_before_the_command_timeout() {
 }
 
 fn bastion(server: &Server, policy: HostKeyPolicy) -> Arc<Bastion> {
-    Arc::new(Bastion::new("gate".to_owned(), Ok(Route::direct(server.target(), server.auth(), policy))))
+    Arc::new(Bastion::new(
+        "gate".to_owned(),
+        Ok(Route::direct(server.target(), server.auth(), policy)),
+        Pool::default(),
+    ))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,15 +175,14 @@ async fn bastion_shares_one_session_and_reconnects_after_it_ends() {
     let (jump_host, inner) = jump_host_and_inner();
     let bastion = bastion(&jump_host, jump_host.pinned());
     let route = Route::direct(inner.target(), inner.auth(), inner.pinned()).behind(Some(&bastion));
-    let logins = || std::fs::read_to_string(jump_host.path("log")).unwrap().matches("Accepted").count();
     for expected in [1, 2] {
         let upload = || async {
-            let session = Session::open(&route, TIMEOUT).await.unwrap();
+            let session = Pool::default().session(&route, TIMEOUT).await.unwrap();
             let counted = session.check("wc -c", vec![1; 5_000_000], &Limits::default()).await.unwrap();
             assert_eq!(&counted.stdout[..], b"5000000\n");
         };
         tokio::join!(upload(), upload(), upload());
-        assert_eq!(logins(), expected);
+        assert_eq!(jump_host.logins(), expected);
         let session = bastion.session().await.unwrap();
         session.close().await;
         session.closed().await;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use castrum_transport::{
-    Auth, ClientConfig, HostKeyPolicy, Limits, RouteRequest, Session, SshError, SshErrorKind,
+    Auth, ClientConfig, HostKeyPolicy, Limits, Pool, RouteRequest, Session, SshError, SshErrorKind,
 };
 
 use crate::support::{Agent, KeyPair, Server, Setup, TIMEOUT, run};
@@ -18,7 +18,7 @@ async fn login(server: &Server, text: &str, auth: Auth) -> Result<Session, SshEr
     );
     let config = ClientConfig::parse(&text, server.dir.path(), "unused")?;
     let request = RouteRequest { name: "box".into(), port: None, user: None, auth, policy: None };
-    Session::open(&config.route(&request)?, TIMEOUT).await
+    Pool::default().session(&config.route(&request)?, TIMEOUT).await
 }
 
 #[test]
@@ -117,8 +117,10 @@ async fn failed_proxy_command_reports_its_stderr() {
         let config = ClientConfig::parse(&text, Path::new("/nonexistent"), "me").unwrap();
         let request =
             RouteRequest { name: "box".into(), port: None, user: None, auth: Auth::default(), policy: None };
-        let error =
-            Session::open(&config.route(&request).unwrap(), Duration::from_secs(2)).await.unwrap_err();
+        let error = Pool::default()
+            .session(&config.route(&request).unwrap(), Duration::from_secs(2))
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), SshErrorKind::Unreachable);
         assert!(error.to_string().ends_with("token expired"), "{error}");
     }
@@ -178,7 +180,10 @@ async fn hosts_that_offer_only_one_algorithm_are_reached() {
         "Ciphers aes256-gcm@openssh.com",
         "Ciphers chacha20-poly1305@openssh.com",
         "Ciphers aes128-ctr",
+        "Ciphers aes128-gcm@openssh.com",
+        "Ciphers aes256-ctr\nMACs hmac-sha2-512-etm@openssh.com",
         "KexAlgorithms diffie-hellman-group14-sha256",
+        "KexAlgorithms diffie-hellman-group16-sha512",
     ] {
         let server = Server::with(&Setup { config: format!("{config}\n"), ..Setup::default() });
         let result = login(&server, "", server.auth()).await;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use castrum_transport::{
-    Auth, Chunk, ClientConfig, ExitStatus, HostKeyPolicy, HostKeyProof, KnownHosts, Limits, RouteRequest,
-    Session, SshError, SshErrorKind, Stdin, TerminalSize, command_line,
+    Auth, Chunk, ClientConfig, ExitStatus, HostKeyPolicy, HostKeyProof, KnownHosts, Limits, Pool,
+    RouteRequest, Session, SshError, SshErrorKind, Stdin, TerminalSize, command_line,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -202,10 +202,10 @@ async fn ssh_config_alias_resolves_to_the_host() {
     let config = ClientConfig::parse(&text, server.dir.path(), "unused").unwrap();
     let request =
         RouteRequest { name: "box".into(), port: None, user: None, auth: Auth::default(), policy: None };
-    let session = Session::open(&config.route(&request).unwrap(), TIMEOUT).await.unwrap();
+    let session = Pool::default().session(&config.route(&request).unwrap(), TIMEOUT).await.unwrap();
     assert_eq!(whoami(&session).await, "root");
     std::fs::write(server.path("known"), "").unwrap();
-    let error = Session::open(&config.route(&request).unwrap(), TIMEOUT).await.unwrap_err();
+    let error = Pool::default().session(&config.route(&request).unwrap(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, SshError::HostKeyUnknown { .. }), "`no` must not weaken it: {error}");
 }
 
@@ -263,9 +263,10 @@ async fn tunnel_forwards_data_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prohibited_forwarding_is_named_with_a_setting_that_allows_it() {
+async fn prohibited_forwarding_without_a_relay_is_named_with_a_setting_that_allows_it() {
     let tunnel = async |setting: &str| {
         let server = Server::with(&Setup { config: format!("{setting}\n"), ..Setup::default() });
+        server.shell("install -D /bin/false /opt/castrum/bin/castrum-agent");
         connect(&server).await.tunnel("127.0.0.1", server.port, TIMEOUT).await.map(drop)
     };
     let error = tunnel("AllowTcpForwarding no").await.unwrap_err();
@@ -402,12 +403,11 @@ async fn connection_errors_are_classified_and_have_hints() {
     let error = Session::connect(&target, &auth, policy(), Duration::from_millis(300)).await.unwrap_err();
     assert_eq!(error.kind(), SshErrorKind::TimedOut);
     let web = tokio::spawn(async move {
-        let (mut socket, _) = silent.accept().await.unwrap();
-        let (mut second, _) = silent.accept().await.unwrap();
-        socket.shutdown().await.unwrap();
-        second.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
+        while let Ok((mut socket, _)) = silent.accept().await {
+            let _ = socket.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+        }
     });
     let other = Session::connect(&target, &auth, policy(), TIMEOUT).await.unwrap_err();
     assert!(matches!(other, SshError::Handshake { .. }), "{other}");
-    web.await.unwrap();
+    web.abort();
 }

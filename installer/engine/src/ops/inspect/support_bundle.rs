@@ -195,7 +195,8 @@ impl Collector<'_> {
 
 async fn node_report(access: &NodeAccess<'_>, node: &NodeName) -> Result<String, Error> {
     let session = access.session(node).await?;
-    let output = session.exec("sudo -n sh", include_str!("support_bundle/node.sh"), &NODE_LIMITS).await;
+    let shell = session.as_root("exec sh -s").with_class(ErrorClass::Other)?;
+    let output = session.exec(&shell, include_str!("support_bundle/node.sh"), &NODE_LIMITS).await;
     let output = output.with_class(ErrorClass::Infrastructure)?;
     if output.stdout.is_empty() {
         return Err(Error::other(String::from_utf8_lossy(&output.stderr).trim()));
