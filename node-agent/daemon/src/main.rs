@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use castrum_agent::paths::Paths;
-use castrum_agent::{artifact_store, identity, recovery, relay, self_update, service};
+use castrum_agent::{artifact_store, forward, identity, recovery, self_update, service};
 
 const USAGE: &str = "\
 The Castrum node agent.
@@ -26,7 +26,7 @@ Commands:
   artifact put DIGEST   Store the blob read from stdin if it matches DIGEST
   artifact has DIGEST...
                         Print the digests that are missing from the artifact store
-  relay                 Connect HTTP/2 `CONNECT` requests from stdin to ports on loopback
+  forward               Connect HTTP/2 `CONNECT` requests from stdin to ports on loopback
   --version             Print the version
 ";
 
@@ -65,7 +65,7 @@ fn run(paths: &Paths, arguments: &[String]) -> Result<ExitCode, Failure> {
         ["check", offered] => self_update::check_command(root, offered)?,
         ["artifact", "put", digest] => artifact_store::put_command(root, digest, stdin)?,
         ["artifact", "has", _, ..] => artifact_store::has_command(root, &arguments[2..], stdout)?,
-        ["relay"] => relay::command()?,
+        ["forward"] => forward::command()?,
         ["--version"] => writeln!(stdout, "castrum-agent {}", env!("CARGO_PKG_VERSION"))?,
         ["--help" | "help"] => write!(stdout, "{USAGE}")?,
         _ => return Ok(usage_error("unknown command")),

@@ -1,4 +1,4 @@
-//! The client of `castrum-agent relay`, which reaches a node's own ports if its SSH server has `AllowTcpForwarding no`.
+//! The client of `castrum-agent forward`, which reaches a node's own ports if its SSH server has `AllowTcpForwarding no`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +78,7 @@ impl Session {
         let (local_end, remote_end) = tokio::io::duplex(PIPE_BYTES);
         let (stdin, mut stdout) = tokio::io::split(remote_end);
         let mut output =
-            self.exec_streaming(&format!("exec {AGENT_FILE} relay"), Stdin::reader(stdin)).await?;
+            self.exec_streaming(&format!("exec {AGENT_FILE} forward"), Stdin::reader(stdin)).await?;
 
         // An HTTP/2 server speaks first. Without a node agent, no component listens either.
         let mut chunk = loop {
