@@ -111,7 +111,6 @@ pub async fn run(args: Args) -> Result<()> {
         if saved.as_ref() != Some(&rules) {
             tables.loaded = None;
             replace_file(Path::new(PEER_RULES), &rules)?;
-            fs::File::open(PEER_RULES)?.sync_all()?;
         }
 
         if !tables.are_intact(&monitor).await? {

@@ -157,7 +157,7 @@ pub async fn run(args: Args) -> Result<()> {
 
     let reconcile = async || {
         let uplink = device::uplink(&netlink, args.address).await?;
-        let backend = if wireguard::is_active() { Backend::WireGuard } else { Backend::Vxlan };
+        let backend = if wireguard::is_active()? { Backend::WireGuard } else { Backend::Vxlan };
         let network = Network::desired(&args, &nodes.list()?, uplink.mtu, backend)?;
         pod_ranges::write(args.address, &network)?;
         send_peers.send_replace(network.peers.iter().map(|peer| peer.range).collect());

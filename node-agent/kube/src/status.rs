@@ -1,6 +1,7 @@
 //! The status file through which a controller answers the node agent's `statusFile` check.
 
 use std::fs::File;
+use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -49,11 +50,27 @@ pub fn runtime_directory() -> Result<PathBuf> {
     directory.map(PathBuf::from).context("$RUNTIME_DIRECTORY is not set: run this role from its systemd unit")
 }
 
-/// Replaces a file atomically.
+/// Replaces a file atomically and durably: after a power cut, it has all of its old text or all of the new.
 pub fn replace_file(path: &Path, text: &str) -> Result<()> {
     let staged = path.with_extension("new");
-    let written = std::fs::write(&staged, text).and_then(|()| std::fs::rename(&staged, path));
-    written.with_context(|| format!("failed to write {}", path.display()))
+    let written = File::create(&staged).and_then(|mut file| file.write_all(text.as_bytes()));
+    let replaced = written.and_then(|()| rename_durably(&staged, path));
+    replaced.with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// Flushes the file `from` before it gets the name `to`, and the directory afterwards.
+pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
+    File::open(from)?.sync_all()?;
+    std::fs::rename(from, to)?;
+    File::open(to.with_file_name("."))?.sync_all()
+}
+
+/// `None` only if the file does not exist. A file that cannot be read now may still have content that must be kept.
+pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).with_context(|| format!("failed to read {}", path.display())),
+    }
 }
 
 /// Fails with the problem that the status file at `path` reports. Waits while a success is older than a path in `after`.
@@ -62,7 +79,7 @@ pub async fn check(path: &Path, after: &[PathBuf]) -> Result<()> {
         // Checks run as root, and the directory belongs to the controller's account.
         let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty());
         let file = File::from(file.map_err(|_| anyhow!("the controller has not reported its status yet"))?);
-        let text = std::io::read_to_string(&file)?;
+        let text = io::read_to_string(&file)?;
         ensure!(text == OK, text);
 
         if last_change(after) <= Some(file.metadata()?.modified()?) {

@@ -69,8 +69,8 @@ pub struct Args {
 pub const NAT_PORTS: [u16; 2] = [10_000, PORT - 1];
 
 /// Whether the tunnel carries this node's traffic.
-pub fn is_active() -> bool {
-    Saved::read().list.is_active
+pub fn is_active() -> Result<bool> {
+    Ok(Saved::read()?.list.is_active)
 }
 
 /// The MTU of the device over an uplink with `interface_mtu`, in bytes.
@@ -199,7 +199,7 @@ fn notify_ready() -> Result<()> {
 
 pub async fn run(args: Args) -> Result<()> {
     let controller = Controller::default();
-    let saved = Saved::read();
+    let saved = Saved::read()?;
     let mut table = Table::new(controller.trigger());
     if saved.list.is_active {
         table.ensure(rules::desired(&saved.list, &pod_ranges::read(), &args)).await?;

@@ -270,9 +270,7 @@ fn write(path: &str, text: &str) -> Result<()> {
     }
 
     fs::create_dir_all(STATE).with_context(|| format!("failed to create {STATE}"))?;
-    replace_file(Path::new(path), text)?;
-    File::open(path)?.sync_all()?;
-    Ok(File::open(STATE)?.sync_all()?)
+    replace_file(Path::new(path), text)
 }
 
 fn remove(path: &str) -> Result<()> {

@@ -8,7 +8,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::Network;
-use crate::status::replace_file;
+use crate::status::{rename_durably, replace_file};
 
 pub const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
 pub const PLUGIN_DIRECTORY: &str = "/opt/cni/bin";
@@ -100,7 +100,7 @@ pub(super) fn restore_plugins(source: &Path) -> std::io::Result<()> {
             fs::create_dir_all(directory)?;
             let staged = own.with_extension("new");
             fs::copy(source.join(name), &staged)?;
-            fs::rename(&staged, &own)?;
+            rename_durably(&staged, &own)?;
             // This fails if other software has taken the usual name.
             let _ = fs::hard_link(&own, directory.join(name));
         }

@@ -71,7 +71,7 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
     }
     if let Err(error) = connect_any(pod, peers.iter().map(|peer| peer.pod_address), POD_PORT).await {
         let symptom = format!("a pod reaches {names}, but no pod there ({error})");
-        let advice = if wireguard::is_active() {
+        let advice = if wireguard::is_active()? {
             "check the components `pod-network` and `wireguard` there".to_owned()
         } else {
             format!("if no fault is reported there, allow UDP port {VXLAN_PORT} between the nodes")
@@ -79,7 +79,7 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
         return Err(diagnose(&symptom, &[NfHook::Input, NfHook::Forward], &advice).await);
     }
     // The tunnel measures its own MTU.
-    if !wireguard::is_active()
+    if !wireguard::is_active()?
         && let Some(peer) = peer_with_lower_mtu(pod, &peers).await
     {
         bail!(

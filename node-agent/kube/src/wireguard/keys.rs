@@ -3,7 +3,6 @@
 //! A rotation of the cluster's CAs also makes a new key. The node reports that key, but uses its old one until the list names the
 //! new one, so that all peers change at the same moment.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -12,7 +11,7 @@ use castrum_model::wireguard::PublicKey;
 
 use super::STATE_DIRECTORY;
 use super::device::Device;
-use super::saved::write_durably;
+use crate::status::{read_if_exists, rename_durably, replace_file};
 use crate::tls::TlsFiles;
 
 const CURRENT_FILE: &str = "private.key";
@@ -30,20 +29,18 @@ impl Keys {
         let authorities = tls.authorities()?.roots;
         let public_keys = authorities.iter().flat_map(|root| root.subject_public_key_info.iter().copied());
         let authorities = Digest::of(&public_keys.collect::<Vec<_>>());
-        let is_rotated =
-            fs::read_to_string(path(AUTHORITIES_FILE)).is_ok_and(|known| known != authorities.as_str());
+        let known = read_if_exists(&path(AUTHORITIES_FILE))?;
+        let is_rotated = known.is_some_and(|known| known != authorities.as_str().as_bytes());
 
-        let current = match device.public_key(&path(CURRENT_FILE)).await {
-            Ok(key) => key,
-            Err(_) => generate(device, CURRENT_FILE).await?,
-        };
-        let next = match device.public_key(&path(NEXT_FILE)).await {
-            Err(_) if is_rotated => Some(generate(device, NEXT_FILE).await?),
-            // The masters may be about to list an earlier next key.
-            next => next.ok(),
+        let current = stored_or_new_key(device, &path(CURRENT_FILE)).await?;
+        // An earlier next key stays, because the masters may be about to list it.
+        let next = if is_rotated {
+            Some(stored_or_new_key(device, &path(NEXT_FILE)).await?)
+        } else {
+            stored_key(device, &path(NEXT_FILE)).await?
         };
 
-        write_durably(&path(AUTHORITIES_FILE), authorities.as_str())?;
+        replace_file(&path(AUTHORITIES_FILE), authorities.as_str())?;
         Ok(Self { current, next })
     }
 
@@ -58,7 +55,8 @@ impl Keys {
     /// Replaces the current key if `listed` is the next one.
     pub fn activate(&mut self, listed: Option<&PublicKey>) -> Result<()> {
         if let Some(next) = self.next.clone().filter(|next| Some(next) == listed) {
-            fs::rename(path(NEXT_FILE), path(CURRENT_FILE)).context("failed to replace the private key")?;
+            rename_durably(&path(NEXT_FILE), &path(CURRENT_FILE))
+                .context("failed to replace the private key")?;
             *self = Self { current: next, next: None };
         }
         Ok(())
@@ -73,8 +71,68 @@ fn path(name: &str) -> PathBuf {
     Path::new(STATE_DIRECTORY).join(name)
 }
 
-async fn generate(device: &Device, name: &str) -> Result<PublicKey> {
-    tracing::info!("making the key {name}");
-    write_durably(&path(name), &device.generate_key().await?)?;
-    device.public_key(&path(name)).await
+/// The public key for the private key in `file`. `None` if the file is missing or empty.
+async fn stored_key(device: &Device, file: &Path) -> Result<Option<PublicKey>> {
+    if read_if_exists(file)?.is_none_or(|key| key.is_empty()) {
+        return Ok(None);
+    }
+
+    device.public_key(file).await.map(Some).with_context(|| {
+        format!("cannot use {}; if that file is damaged, delete it and run `castrum apply`", file.display())
+    })
+}
+
+/// Never replaces a key. The peers would refuse the node until `apply` or `watch` lists the new one.
+async fn stored_or_new_key(device: &Device, file: &Path) -> Result<PublicKey> {
+    if let Some(key) = stored_key(device, file).await? {
+        return Ok(key);
+    }
+
+    tracing::info!("making the key {}", file.display());
+    replace_file(file, &device.generate_key().await?)?;
+    device.public_key(file).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::process::Command;
+
+    use super::*;
+
+    const NEW_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+
+    /// Installs a `wg` that generates [`NEW_KEY`], and runs the shell command `pubkey` to derive a public key.
+    fn device(programs: &Path, pubkey: &str) -> Device {
+        let script = format!("#!/bin/sh\nif [ $1 = genkey ]; then printf {NEW_KEY}; else {pubkey}; fi");
+        // A program cannot run while a child of another test has inherited a descriptor for writing it.
+        let mut install = Command::new("sh");
+        install.args(["-c", r#"echo "$0" >wg && chmod +x wg"#, &script]).current_dir(programs);
+        assert!(install.status().unwrap().success());
+        Device::new(programs)
+    }
+
+    #[tokio::test]
+    async fn key_outlasts_a_failure_of_wg() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(CURRENT_FILE);
+        fs::write(&file, "the key that the peers know").unwrap();
+
+        let error = stored_or_new_key(&device(dir.path(), "kill -KILL $$"), &file).await.unwrap_err();
+        assert!(error.to_string().contains("if that file is damaged, delete it"), "{error:#}");
+        assert_eq!(fs::read_to_string(&file).unwrap(), "the key that the peers know");
+    }
+
+    #[tokio::test]
+    async fn key_is_made_if_its_file_is_missing_or_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let device = device(dir.path(), "cat");
+        fs::write(dir.path().join("empty.key"), "").unwrap();
+
+        for name in ["missing.key", "empty.key"] {
+            let file = dir.path().join(name);
+            assert_eq!(stored_key(&device, &file).await.unwrap(), None);
+            assert_eq!(stored_or_new_key(&device, &file).await.unwrap().to_string(), NEW_KEY);
+        }
+    }
 }

@@ -1,7 +1,6 @@
 //! The files from which the tunnel starts after a reboot, while no master may be reachable.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -12,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::STATE_DIRECTORY;
-use crate::status::replace_file;
+use crate::status::{read_if_exists, replace_file};
 
 const LIST_FILE: &str = "peers.json";
 const ENDPOINTS_FILE: &str = "endpoints.json";
@@ -27,9 +26,9 @@ pub struct Saved {
 }
 
 impl Saved {
-    /// A missing or damaged file counts as empty.
-    pub fn read() -> Self {
-        Self { list: read(LIST_FILE), endpoints: read(ENDPOINTS_FILE), is_list_on_disk: true }
+    /// A missing or damaged file counts as empty. A failure to read one is an error, because an empty list turns the tunnel off.
+    pub fn read() -> Result<Self> {
+        Ok(Self { list: read(LIST_FILE)?, endpoints: read(ENDPOINTS_FILE)?, is_list_on_disk: true })
     }
 
     /// Adopts `list` if it is newer. No list turns an active tunnel off.
@@ -55,16 +54,11 @@ impl Saved {
     }
 }
 
-fn read<T: DeserializeOwned + Default>(name: &str) -> T {
-    let text = fs::read(Path::new(STATE_DIRECTORY).join(name)).unwrap_or_default();
-    serde_json::from_slice(&text).unwrap_or_default()
+fn read<T: DeserializeOwned + Default>(name: &str) -> Result<T> {
+    let text = read_if_exists(&Path::new(STATE_DIRECTORY).join(name))?.unwrap_or_default();
+    Ok(serde_json::from_slice(&text).unwrap_or_default())
 }
 
 fn write(name: &str, value: &impl Serialize) -> Result<()> {
-    write_durably(&Path::new(STATE_DIRECTORY).join(name), &serde_json::to_string(value)?)
-}
-
-pub fn write_durably(path: &Path, text: &str) -> Result<()> {
-    replace_file(path, text)?;
-    Ok(File::open(path)?.sync_all()?)
+    replace_file(&Path::new(STATE_DIRECTORY).join(name), &serde_json::to_string(value)?)
 }
