@@ -58,6 +58,8 @@ pub struct Group {
     pub spare_nodes: Vec<(NodeName, Node)>,
     /// Whether the group must not grow now, after a failure.
     pub is_paused: bool,
+    /// The zones in which the group must not grow now, after a failure there.
+    pub paused_zones: BTreeSet<String>,
 }
 
 impl Group {

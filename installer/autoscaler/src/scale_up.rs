@@ -103,6 +103,7 @@ fn pools(groups: &[Group]) -> Vec<Pool<'_>> {
         for spare in &group.spare_nodes {
             zones.entry(label(&spare.1, "topology.kubernetes.io/zone")).or_default().push_back(spare);
         }
+        zones.retain(|zone, _| zone.is_none_or(|zone| !group.paused_zones.contains(zone)));
         pools.extend(zones.into_values().map(|nodes| Pool { group, nodes, first_host: None }));
     }
     pools
@@ -140,10 +141,16 @@ fn refusals<'s>(
 ) -> String {
     let reasons = groups.iter().map(|group @ Group { name, .. }| {
         let mut own = pools.iter().filter(|pool| pool.group.name == *name);
-        match own.find_map(|pool| simulation.misfit_on_spare(needs, pool.first_host?)) {
-            Some(misfit) => format!("a new node of {name} {}", misfit.describe()),
+        let misfit = own.find_map(|pool| simulation.misfit_on_spare(needs, pool.first_host?));
+        let zones = group.paused_zones.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        match misfit.map(|misfit| misfit.describe()) {
+            Some(misfit) if zones.is_empty() => format!("a new node of {name} {misfit}"),
+            Some(misfit) => {
+                format!("{name} is paused in {zones} after a failure, and elsewhere a new node {misfit}")
+            }
             None if group.is_paused => format!("{name} is paused after a failure"),
-            None => format!("{name} has reached its maximum"),
+            None if zones.is_empty() => format!("{name} has reached its maximum"),
+            None => format!("{name} is paused in {zones} after a failure"),
         }
     });
     reasons.collect::<Vec<_>>().join("; ")

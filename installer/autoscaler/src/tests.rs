@@ -32,6 +32,7 @@ fn cluster(size: usize) -> (Objects, Group) {
         members: existing.iter().map(|(name, _)| (name.clone(), Member::default())).collect(),
         spare_nodes,
         is_paused: false,
+        paused_zones: [].into(),
     };
     (Objects { nodes: existing.into_iter().map(|(_, node)| node).collect(), ..Objects::default() }, group)
 }

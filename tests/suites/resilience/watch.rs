@@ -1,5 +1,6 @@
 //! One `watch`, without the blueprint's secrets, keeps three masters and an agent with a database running.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
@@ -17,7 +18,7 @@ use crate::world::{
 
 const AGENT: &str = "agents-1";
 /// The machine keeps running, but neither a reboot nor an enrollment over SSH brings the node back.
-const BREAK_NODE: &str = "touch /root/old; for unit in castrum-agent ssh; do systemctl stop $unit; \
+const BREAK_NODE: &str = "touch /root/old; for unit in castrum-agent castrum-kubelet ssh; do systemctl stop $unit; \
                           ln -sf /dev/null /etc/systemd/system/$unit.service; done; systemctl daemon-reload";
 
 #[test]
@@ -47,6 +48,7 @@ fn dead_machines_are_rebooted_and_replaced_within_the_budget() {
                 );
                 apply_with_secrets(world);
             }),
+            scenario("silent agent", &ready_node_with_a_silent_agent_is_left_alone),
             scenario("reboot", &reboot_brings_a_node_back),
             scenario("release", &deleted_secret_returns_from_the_stored_inputs),
             scenario("volume", &volume_is_restored_only_with_permission_and_from_a_recent_backup),
@@ -96,8 +98,8 @@ fn await_rows(world: &TestCluster) {
     assert_eq!(poll_until(SETTLE_TIMEOUT, "PostgreSQL", || sql(world, "TABLE notes")).trim(), "kept");
 }
 
-/// Asks an Alertmanager for the descriptions of the alerts of `watch`.
-fn alerts(world: &TestCluster) -> Result<String, String> {
+/// Asks an Alertmanager for one field of each alert of `watch`. `field` is a JSON pointer.
+fn alerts(world: &TestCluster, field: &str) -> Result<String, String> {
     let issued = world.run_ok(&["keys", "admin-cert", "--user", "alice", "--out", "admin"]);
     let line = issued.stderr.lines().find(|line| line.trim().starts_with("curl ")).expect("a curl command");
     let mut curl = Command::new("sh");
@@ -108,25 +110,53 @@ fn alerts(world: &TestCluster) -> Result<String, String> {
     let ran = RunningProcess::start(curl, world.dir()).wait(SETTLE_TIMEOUT);
     let all: Vec<Value> = serde_json::from_str(&ran.stdout).map_err(|_| ran.tail())?;
     let own = all.iter().filter(|alert| alert["labels"]["alertname"] == "WatchAlert");
-    Ok(own.map(|alert| alert["annotations"]["description"].to_string()).collect())
+    Ok(own.filter_map(|alert| alert.pointer(field)?.as_str()).collect())
 }
 
 fn await_alerts(world: &TestCluster, description: &str, accept: impl Fn(&str) -> bool) {
     poll_until(SETTLE_TIMEOUT, description, || {
-        let alerts = alerts(world)?;
+        let alerts = alerts(world, "/annotations/description")?;
         ok_if(accept(&alerts)).map_err(|_| alerts)
     });
 }
 
+/// Each pass sends its alerts with a later end.
+fn await_passes(world: &TestCluster, count: usize) {
+    let mut ends = BTreeSet::new();
+    poll_until(SETTLE_TIMEOUT, "further passes", || {
+        ends.insert(alerts(world, "/endsAt")?);
+        ok_if(ends.len() > count)
+    });
+}
+
+fn ready_node_with_a_silent_agent_is_left_alone(world: &TestCluster) {
+    let watch = start_watch(world);
+    for node in [AGENT, "masters-2"] {
+        world.exec(node, "touch /run/kept; systemctl stop castrum-agent");
+        await_output(&watch, &format!("{node} does not report, but Kubernetes reports its Node as Ready"));
+        await_passes(world, 3);
+
+        // A reboot would have emptied `/run`.
+        world.exec(node, "test -e /run/kept");
+        await_rows(world);
+
+        world.run_ok(&["node", "ssh", node, "--", "sudo", "systemctl", "restart", "castrum-agent"]);
+        await_output(&watch, &format!("alert node-down resolved: the node agent of {node}"));
+    }
+
+    assert!(!watch.output(0).stderr.lines().any(|line| line.starts_with("rebooted")));
+    stop(watch);
+}
+
 fn reboot_brings_a_node_back(world: &TestCluster) {
     let watch = start_watch(world);
-    world.exec(AGENT, "touch /root/kept /run/lost; systemctl stop castrum-agent");
+    world.exec(AGENT, "touch /root/kept /run/lost; systemctl stop castrum-agent castrum-kubelet");
     await_output(&watch, "rebooted agents-1");
     await_output(&watch, "alert node-down resolved");
 
     world.exec(AGENT, "test -e /root/kept && test ! -e /run/lost");
     await_rows(world);
-    await_alerts(world, "the end of the alert", |alerts| !alerts.contains("agents-1 is down"));
+    await_alerts(world, "the end of the alert", |alerts| !alerts.contains("agents-1"));
     stop(watch);
 }
 

@@ -2,57 +2,38 @@
 //!
 //! The engine, the state and the node agents are the real ones. This test stands in for Kubernetes and its scheduler.
 
+mod outages;
+mod project;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::PathBuf;
-use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_config::document::VariableInputs;
-use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    self, ApplyOptions, Confirmation, Context, Error, Frontend, Notifier, Report, StateLocation, Watch,
-    WatchAlert, WatchPass,
-};
+use castrum_engine::ops::{Watch, WatchAlert, WatchPass};
 use castrum_model::names::{NodeName, ResourceKind, Timestamp};
-use castrum_provider_sim::{EPOCH, Sim, World, runtime};
+use castrum_provider_sim::{EPOCH, runtime};
 use castrum_tests::simulation::rng::SeededRng;
-use serde_json::{Value, json};
+use project::{Approver, MINUTE_MS, NODE_MILLICPUS, Pod, Project};
+use serde_json::json;
 
-const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 const BUDGET: usize = 2;
 /// The provider has no capacity for the largest load.
 const MACHINE_QUOTA: u64 = 8;
-const NODE_MILLICPUS: u64 = 2000;
-/// The directory of the keyring's key. Only a new process can get another one.
-const DIRECTORY_VARIABLE: &str = "CASTRUM_SIMULATION_DIR";
 
 #[test]
 fn two_days_unattended() {
-    simulate("two_days_unattended", 2, 8);
+    Project::isolated(|project| simulate(project, 2, 8));
 }
 
 #[test]
 #[ignore = "make test-soak"]
 fn thirty_days_unattended() {
-    simulate("thirty_days_unattended", 30, 16);
+    Project::isolated(|project| simulate(project, 30, 16));
 }
 
-fn simulate(test: &str, days: u64, max_hours_between_events: u64) {
-    let Some(dir) = std::env::var_os(DIRECTORY_VARIABLE) else {
-        let dir = tempfile::tempdir().expect("a directory");
-        let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command.args(["--include-ignored", "--nocapture", "--exact", &format!("unattended::{test}")]);
-        let output = command.env(DIRECTORY_VARIABLE, dir.path()).env("XDG_CONFIG_HOME", dir.path()).output();
-        let output = output.expect("the test starts");
-        println!("{}", String::from_utf8_lossy(&output.stdout));
-        return assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    };
-
+fn simulate(project: Project, days: u64, max_hours_between_events: u64) {
     let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    let mut cluster = Cluster::create(dir.into(), seed);
+    let mut cluster = Cluster::create(project, seed);
     for number in 0.. {
         if cluster.now.since(EPOCH) >= days * DAY_MS {
             break;
@@ -77,32 +58,8 @@ fn simulate(test: &str, days: u64, max_hours_between_events: u64) {
     }
 }
 
-/// Approves everything, so only the engine's own policy limits `watch`.
-struct Approver;
-
-impl Notifier for Approver {
-    fn note(&self, _: &str) {}
-}
-
-impl Frontend for Approver {
-    fn report(&self, _: Report<'_>) {}
-
-    fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
-        Ok(())
-    }
-
-    fn cancellation(&self) -> Cancel {
-        Cancel::new().1
-    }
-}
-
-struct Pod {
-    millicpus: u64,
-    node: Option<NodeName>,
-}
-
 struct Cluster {
-    dir: PathBuf,
+    project: Project,
     rng: SeededRng,
     watch: Watch,
     now: Timestamp,
@@ -123,9 +80,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn create(dir: PathBuf, seed: u64) -> Self {
+    fn create(project: Project, seed: u64) -> Self {
         let mut cluster = Self {
-            dir,
+            project,
             rng: SeededRng::new(seed),
             watch: Watch::default(),
             now: EPOCH,
@@ -141,20 +98,10 @@ impl Cluster {
         };
         cluster.apply();
 
-        let releases: Value = serde_json::from_slice(&cluster.read("releases.json")).expect("JSON");
-        let node: NodeName =
-            serde_json::from_value(releases["volumes"]["db"]["node"].clone()).expect("a node");
+        let node = cluster.project.database_node();
         assert_eq!(node.as_str(), "auto-1");
         cluster.database = Some((node.clone(), cluster.machines[&node].clone()));
         cluster
-    }
-
-    fn blueprint(&self) -> PathBuf {
-        self.dir.join("cluster.yaml")
-    }
-
-    fn read(&self, file: &str) -> Vec<u8> {
-        fs::read(self.dir.join(".castrum").join(file)).expect("the file exists")
     }
 
     fn apply(&mut self) {
@@ -170,42 +117,12 @@ impl Cluster {
             "software": { "db": { "chart": "castrum/postgresql", "values": { "storage": "1Gi" } } },
             "watch": { "maxReplacementsPerDay": BUDGET, "osUpdates": { "schedule": "0 3 1,8,15,22,29 * *", "duration": "12h" } },
         });
-        fs::write(self.blueprint(), format!("{blueprint:#}")).expect("the file is written");
-
-        let context =
-            Context::load(&self.blueprint(), &VariableInputs::default()).expect("a valid blueprint");
-        let apply = Box::pin(ops::apply(&context, &Approver, ApplyOptions::default()));
-        let result = runtime().expect("a runtime").block_on(apply).expect("a plan");
-        assert_eq!(result.run.failure, None, "{:?}", result.run.outcome.plan.failures);
+        self.project.apply(&blueprint);
         self.observe();
     }
 
-    /// Loads the simulated machines, and saves them afterwards.
-    fn with_world<T>(&self, work: impl AsyncFnOnce(&Arc<World>) -> T) -> T {
-        let state: Value = serde_json::from_slice(&self.read("state.json")).expect("JSON");
-        let world = World::new(serde_json::from_value(state["pins"]["cluster_id"].clone()).expect("an ID"));
-        let settings = [("state".to_owned(), json!(self.dir.join(".castrum/world.json")))].into();
-        runtime().expect("a runtime").block_on(async move {
-            let _site =
-                Sim::new(&world, "here".parse().expect("a name"), &settings).expect("the world is loaded");
-            work(&world).await
-        })
-    }
-
-    /// The nodes run for the first minutes. The clock skips the rest, in which they would only repeat their checks.
     fn pass_time(&mut self, minutes: u64) {
-        self.now = self.with_world(async |world| {
-            let end = world.now().plus(minutes * MINUTE_MS);
-            world.clock().sleep_until(end.min(world.now().plus(2 * MINUTE_MS))).await;
-            world.audit();
-            end
-        });
-
-        let file = String::from_utf8(self.read("world.json")).expect("UTF-8");
-        let (header, nodes) = file.split_once('\n').expect("a line for each part");
-        let mut header: Value = serde_json::from_str(header).expect("JSON");
-        header["time"] = json!(self.now);
-        fs::write(self.dir.join(".castrum/world.json"), format!("{header}\n{nodes}")).expect("it is written");
+        self.now = self.project.pass_time(minutes);
     }
 
     fn cause_event(&mut self, number: u64) {
@@ -241,7 +158,7 @@ impl Cluster {
         let (node, incarnation) = self.rng.pick(&candidates);
 
         let is_lost = self.replacements.is_empty() || self.rng.below(3) > 0;
-        self.with_world(async |world| if is_lost { world.lose(node) } else { world.hang(node) });
+        self.project.with_world(async |world| if is_lost { world.lose(node) } else { world.hang(node) });
         if is_lost {
             self.broken.insert(node.clone(), incarnation.clone());
         }
@@ -252,7 +169,7 @@ impl Cluster {
     fn answer_pause(&mut self) {
         if self.is_paused {
             println!("{}: an operator answers the alert `paused`", self.time());
-            self.with_world(async |world| self.machines.keys().for_each(|node| world.thaw(node)));
+            self.project.with_world(async |world| self.machines.keys().for_each(|node| world.thaw(node)));
             self.machines.retain(|node, _| !self.broken.contains_key(node));
             self.broken.clear();
             self.apply();
@@ -294,8 +211,7 @@ impl Cluster {
     /// `None` if the process was killed.
     fn pass(&mut self) -> Option<WatchPass> {
         self.schedule();
-        let location = StateLocation::of_blueprint(&self.blueprint(), &VariableInputs::default());
-        let context = location.and_then(|location| location.load()).expect("the inputs");
+        let context = self.project.applied_context();
         let lifetime = if self.rng.below(8) == 0 {
             Duration::from_secs(self.rng.below(90))
         } else {
@@ -316,7 +232,7 @@ impl Cluster {
     /// Looks at the provider's machines, and checks the invariants.
     fn observe(&mut self) {
         let (paths, joined, audit) =
-            self.with_world(async |world| (world.resources(), world.joined_nodes(), world.audit()));
+            self.project.with_world(async |world| (world.resources(), world.joined_nodes(), world.audit()));
         assert_eq!(audit.duplicates, BTreeMap::new());
         let existing: BTreeSet<_> =
             paths.iter().filter(|path| path.kind == ResourceKind::Machine).map(|path| &path.name).collect();
@@ -369,39 +285,13 @@ impl Cluster {
             }
         }
 
-        let status = json!({
-            "allocatable": { "cpu": format!("{NODE_MILLICPUS}m"), "memory": "2Gi", "pods": "110" },
-            "conditions": [{ "type": "Ready", "status": "True" }],
-        });
-        let nodes = free.keys().map(|node| {
-            json!({ "metadata": { "name": node, "labels": { "castrum.internal/node": node } }, "status": status })
-        });
-        let pods = self.pods.iter().map(|pod| {
-            let containers = json!([{ "resources": { "requests": { "cpu": format!("{}m", pod.millicpus) } } }]);
-            json!({
-                "metadata": { "name": "web", "namespace": "shop", "ownerReferences": [{ "kind": "ReplicaSet", "controller": true }] },
-                "spec": { "nodeName": pod.node, "containers": containers },
-                "status": { "conditions": [{ "type": "PodScheduled", "reason": "Unschedulable" }] },
-            })
-        });
-        let objects = json!({ "nodes": nodes.collect::<Value>(), "pods": pods.collect::<Value>() });
-        fs::write(self.dir.join(".castrum/objects.json"), objects.to_string()).expect("the file is written");
+        self.project.write_objects(free.keys(), &self.pods);
     }
 
-    /// An orphan would have a step that deletes it.
     fn assert_converged(&self) {
         assert_eq!(self.broken, BTreeMap::new());
         let scaled = self.machines.keys().filter(|node| node.as_str().starts_with("auto")).count() as u64;
         assert_eq!(scaled, self.min.max(1), "{:?}", self.machines);
-
-        let context =
-            Context::load(&self.blueprint(), &VariableInputs::default()).expect("a valid blueprint");
-        let plan = Box::pin(ops::plan(&context, &Approver, ApplyOptions::default()));
-        let plan = runtime().expect("a runtime").block_on(plan).expect("a plan");
-        assert!(
-            !plan.has_differences(),
-            "{:?}",
-            plan.forecast.steps().map(|step| &step.id).collect::<Vec<_>>()
-        );
+        self.project.assert_converged();
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterRecord, node_ordinals, ordinal_offset};
 
 const MINUTE_MS: u64 = 60_000;
-/// The pause of a group after a failure to grow. It doubles with each further one, as in upstream's Cluster Autoscaler.
+/// The pause of a group in one zone after a failure to grow. It doubles with each further one, as in upstream's Cluster Autoscaler.
 const FIRST_PAUSE_MS: u64 = 5 * MINUTE_MS;
 const MAX_PAUSE_MS: u64 = 30 * MINUTE_MS;
 /// A removal that failed may have restarted pods, so the next attempt waits this much longer.
@@ -37,7 +37,11 @@ struct ScaledGroup {
     nodes: BTreeSet<NodeName>,
     /// The allocatable resources of the last node that was seen, with the digest of the settings that decide them.
     allocatable: Option<(Digest, Resources)>,
+    /// A failure that pauses the whole group, such as one without zones.
     failure: Option<GrowthFailure>,
+    /// The failures that pause one zone each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    zone_failures: BTreeMap<String, GrowthFailure>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +51,20 @@ struct GrowthFailure {
     /// The number of consecutive failures.
     count: u32,
     retry_at: Timestamp,
+}
+
+impl GrowthFailure {
+    /// The failure that follows `earlier`. One pause covers all failures until it ends.
+    fn after(earlier: Option<Self>, message: &str, now: Timestamp) -> Self {
+        let count = earlier.as_ref().map_or(0, |earlier| earlier.count);
+        let pause = (FIRST_PAUSE_MS << count.min(8)).min(MAX_PAUSE_MS);
+        let next = Self { message: message.to_owned(), count: count + 1, retry_at: now.plus(pause) };
+        earlier.filter(|earlier| earlier.pauses_at(now)).unwrap_or(next)
+    }
+
+    fn pauses_at(&self, now: Timestamp) -> bool {
+        now < self.retry_at
+    }
 }
 
 /// The condition of a node that was added.
@@ -89,10 +107,23 @@ impl ScalingLog {
         self.groups.get(group).is_some_and(|scaled| !scaled.nodes.contains(node))
     }
 
-    /// The cause of the last failure, if `group` may not grow at `now`.
+    /// The cause of the last failure, if `group` may not grow in any zone at `now`.
     pub fn pause_cause(&self, group: &GroupName, now: Timestamp) -> Option<&str> {
         let failure = self.groups.get(group)?.failure.as_ref()?;
-        (now < failure.retry_at).then_some(&failure.message)
+        failure.pauses_at(now).then_some(&failure.message)
+    }
+
+    /// The zones in which `group` may not grow at `now`, each with the cause of its last failure.
+    pub fn paused_zones(&self, group: &GroupName, now: Timestamp) -> BTreeMap<&str, &str> {
+        let failures = self.groups.get(group).into_iter().flat_map(|group| &group.zone_failures);
+        let pausing = failures.filter(|(_, failure)| failure.pauses_at(now));
+        pausing.map(|(zone, failure)| (zone.as_str(), failure.message.as_str())).collect()
+    }
+
+    /// Whether `group` may not get a machine in `zone` at `now`.
+    pub fn is_paused(&self, group: &GroupName, zone: Option<&str>, now: Timestamp) -> bool {
+        self.pause_cause(group, now).is_some()
+            || zone.is_some_and(|zone| self.paused_zones(group, now).contains_key(zone))
     }
 
     /// The allocatable resources that a node of `group` last had with these `settings`.
@@ -120,42 +151,50 @@ impl ScalingLog {
         }
     }
 
-    /// Pauses the growth of the group of `node`, unless it is paused already.
-    pub fn record_failure(&mut self, node: &NodeName, message: &str, now: Timestamp) {
-        let Some(group) = self.group_of(node) else { return };
-        if group.failure.as_ref().is_some_and(|failure| now < failure.retry_at) {
-            return;
-        }
+    /// Declares `successor` in place of `node`. The successor does not count as joining, so the group keeps its size even if
+    /// that machine cannot be created either.
+    pub fn substitute(&mut self, node: &NodeName, successor: &NodeName, now: Timestamp) {
+        self.remove(node, now);
+        self.leaving.remove(successor);
+        self.declare(successor);
+    }
 
-        let earlier = group.failure.as_ref().map_or(0, |failure| failure.count);
-        let pause = (FIRST_PAUSE_MS << earlier.min(8)).min(MAX_PAUSE_MS);
-        group.failure = Some(GrowthFailure {
-            message: message.to_owned(),
-            count: earlier + 1,
-            retry_at: now.plus(pause),
-        });
+    /// Pauses the growth of the group of `node` in `zone`, unless it is paused already. Only a group with `autoscale` can pause.
+    pub fn record_failure(&mut self, node: &NodeName, zone: Option<&str>, message: &str, now: Timestamp) {
+        let Some(group) = self.group_of(node) else { return };
+        if let Some(zone) = zone {
+            let failure = GrowthFailure::after(group.zone_failures.remove(zone), message, now);
+            group.zone_failures.insert(zone.to_owned(), failure);
+        } else {
+            group.failure = Some(GrowthFailure::after(group.failure.take(), message, now));
+        }
     }
 
     pub fn postpone_removal(&mut self, node: &NodeName, now: Timestamp) {
         self.unneeded_since.insert(node.clone(), now.plus(REMOVAL_RETRY_MS));
     }
 
-    /// Ends the additions whose outcome is known. A node that has failed leaves again, and pauses its group.
-    pub fn end_additions(&mut self, condition: impl Fn(&NodeName) -> JoiningNode, now: Timestamp) {
+    /// Ends the additions whose outcome is known. A node that has failed leaves again, and pauses its group in its zone.
+    /// A healthy one resets the count of failures there, but ends no pause.
+    pub fn end_additions<'z>(
+        &mut self,
+        condition: impl Fn(&NodeName) -> JoiningNode,
+        zone_of: impl Fn(&NodeName) -> Option<&'z str>,
+        now: Timestamp,
+    ) {
         let joining = self.joining.clone();
-        for node in joining.iter().filter(|node| condition(node) == JoiningNode::Healthy) {
-            self.joining.remove(node);
-            let has_failed_peer = joining.iter().any(|other| {
-                group_name(other) == group_name(node) && condition(other) == JoiningNode::Failed
-            });
-            if !has_failed_peer && let Some(group) = self.group_of(node) {
-                group.failure = None;
-            }
-        }
-
         for node in joining.iter().filter(|node| condition(node) == JoiningNode::Failed) {
             self.remove(node, now);
-            self.record_failure(node, &format!("{node} did not become healthy"), now);
+            self.record_failure(node, zone_of(node), &format!("{node} did not become healthy"), now);
+        }
+
+        for node in joining.iter().filter(|node| condition(node) == JoiningNode::Healthy) {
+            self.joining.remove(node);
+            let Some(group) = self.group_of(node) else { continue };
+            group.failure.take_if(|failure| !failure.pauses_at(now));
+            group
+                .zone_failures
+                .retain(|zone, failure| Some(zone.as_str()) != zone_of(node) || failure.pauses_at(now));
         }
     }
 
@@ -275,18 +314,32 @@ mod tests {
 
     #[test]
     fn pause_doubles_until_a_node_joins() {
-        let (mut log, group, node) = log();
-        let mut attempts = Vec::new();
-        for now in 0..130 {
-            if log.pause_cause(&group, minute(now)).is_none() {
-                attempts.push(now);
-                let outcome = if attempts.len() == 6 { JoiningNode::Healthy } else { JoiningNode::Failed };
-                log.add(&node);
-                log.end_additions(|_| outcome, minute(now));
-                assert_eq!(log.omits(&group, &node), outcome == JoiningNode::Failed);
+        for zone in [None, Some("a")] {
+            let (mut log, group, node) = log();
+            let mut attempts = Vec::new();
+            for now in 0..130 {
+                if !log.is_paused(&group, zone, minute(now)) {
+                    attempts.push(now);
+                    let outcome =
+                        if attempts.len() == 6 { JoiningNode::Healthy } else { JoiningNode::Failed };
+                    log.add(&node);
+                    log.end_additions(|_| outcome, |_| zone, minute(now));
+                    assert_eq!(log.omits(&group, &node), outcome == JoiningNode::Failed);
+                }
             }
+            assert_eq!(attempts, [0, 5, 15, 35, 65, 95, 96, 101, 111]);
+            assert_eq!(log.is_paused(&group, Some("b"), minute(130)), zone.is_none());
         }
-        assert_eq!(attempts, [0, 5, 15, 35, 65, 95, 96, 101, 111]);
+    }
+
+    #[test]
+    fn stored_failure_without_a_zone_keeps_its_bytes_and_pauses_every_zone() {
+        let stored = r#"{"groups":{"spare":{"nodes":[],"allocatable":null,"failure":{"message":"full","count":1,"retry_at":60000}}},"joining":[],"leaving":{},"unneeded_since":{}}"#;
+        let read: ScalingLog = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_string(&read).unwrap(), stored);
+
+        let (_, group, _) = log();
+        assert_eq!([0, 1].map(|now| read.is_paused(&group, Some("a"), minute(now))), [true, false]);
     }
 
     #[test]

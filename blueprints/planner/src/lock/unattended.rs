@@ -78,6 +78,10 @@ impl RepairLog {
         }
     }
 
+    pub fn has_timer(&self, node: &NodeName) -> bool {
+        self.outages.contains_key(node)
+    }
+
     pub fn due_step(&self, node: &NodeName, policy: &WatchPolicy, now: Timestamp) -> Option<RepairStep> {
         let outage = self.outages.get(node)?;
         let (step, start, seconds) = match outage.rebooted_at {

@@ -149,9 +149,9 @@ pub(super) fn has_left(draft: &Draft<'_>, node: &str) -> bool {
 pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepReason) {
     let (stage, reason) = match draft.observed.decommissioning.get(&node) {
         None => (DecommissionStep::Cordon, reason),
-        // Only a person may override a disruption budget.
+        // Only a person may override a disruption budget. A machine that is off has no workload left to disrupt.
         Some(&DecommissionStage::DrainTimedOut(workloads))
-            if draft.desired.state.scaling().is_leaving(&node) =>
+            if draft.desired.state.scaling().is_leaving(&node) && !is_off(draft.observed, &node) =>
         {
             let reason = FailureReason::DrainTimeout { workloads };
             return draft.add_failure(
@@ -167,6 +167,11 @@ pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepRe
         Some(_) => (DecommissionStep::Drain, reason),
     };
     draft.step(Action::Decommission { node, stage }, reason);
+}
+
+fn is_off(observed: &Observed, node: &NodeName) -> bool {
+    let path = observed.machine_paths().find(|path| path.name == node.as_str());
+    path.and_then(|path| observed.machine(path)).is_some_and(|machine| machine.power == PowerState::Off)
 }
 
 /// Uncordons the nodes that were being decommissioned but are declared again, unless the operator cordoned

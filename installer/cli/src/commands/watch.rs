@@ -121,7 +121,10 @@ impl Reporter<'_> {
     fn report(&mut self, pass: &WatchPass) {
         for (alert, message) in &pass.alerts {
             self.unsent.remove(alert);
-            if self.firing.insert(alert.clone(), message.clone()).is_none() {
+            // Kubernetes needs longer than a heartbeat to notice a dead node, so the first diagnosis of one is not the last.
+            let is_diagnosis = matches!(alert, WatchAlert::NodeDown(_));
+            let earlier = self.firing.insert(alert.clone(), message.clone());
+            if earlier.is_none_or(|earlier| is_diagnosis && earlier != *message) {
                 self.alert(alert, "firing", message);
             }
         }

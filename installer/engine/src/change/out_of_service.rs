@@ -58,8 +58,10 @@ pub(crate) async fn taint_stopped_nodes(
     }
 }
 
+/// Whether the providers confirm that the machine of a declared node is off or deleted.
+///
 /// Looks at all sites, because a node that is moving still has its old machine. An SSH host that is not listed may still run.
-fn is_stopped(name: &NodeName, desired: &Desired, observed: &Observed) -> bool {
+pub(crate) fn is_stopped(name: &NodeName, desired: &Desired, observed: &Observed) -> bool {
     let mut paths = observed.machine_paths().filter(|path| path.name == name.as_str());
     observed.unobserved.is_empty()
         && !desired.is_existing_host(&desired.nodes[name])

@@ -1,7 +1,7 @@
 //! Reads the input of the autoscaler, and records its decisions as events.
 
 use castrum_autoscaler::{Objects, is_unschedulable, trim_daemon_set, trim_pod};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::Client;
 use kube::api::ListParams;
 use kube::runtime::events::{Event, EventType, Recorder};
@@ -19,7 +19,7 @@ pub async fn read_objects(client: &Client) -> Result<Objects, Error> {
 
     Ok(Objects {
         pods,
-        nodes: client.all().list_all().await?,
+        nodes: read_nodes(client).await?,
         daemon_sets: client.all().list_trimmed(ListParams::default(), trim_daemon_set).await?,
         quotas: client.all().list_all().await?,
         budgets: client.all().list_all().await?,
@@ -28,6 +28,10 @@ pub async fn read_objects(client: &Client) -> Result<Objects, Error> {
         volumes: client.all().list_all().await?,
         storage_classes: client.all().list_all().await?,
     })
+}
+
+pub async fn read_nodes(client: &Client) -> Result<Vec<Node>, Error> {
+    client.all().list_all().await
 }
 
 /// The UIDs of the pods for which the scheduler has found no node.

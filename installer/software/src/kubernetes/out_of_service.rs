@@ -1,4 +1,5 @@
-//! Sets the taint for a [non-graceful shutdown](https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/).
+//! Tells Kubernetes that a machine does not run: with the taint for a
+//! [non-graceful shutdown](https://kubernetes.io/docs/concepts/cluster-administration/node-shutdown/), or by deleting its Node.
 
 use castrum_kube_api::keys::{NODE_LABEL, OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
 use castrum_kube_api::scheduling::is_node_ready;
@@ -30,4 +31,15 @@ pub async fn taint_unless_ready(client: &Client, name: &NodeName) -> Result<bool
     let metadata = json!({ "resourceVersion": node.metadata.resource_version });
     api.merge(node.name(), &json!({ "metadata": metadata, "spec": { "taints": taints } })).await?;
     Ok(true)
+}
+
+/// Deletes the Node of a machine that no longer exists, unless it is Ready.
+pub async fn delete_unless_ready(client: &Client, name: &NodeName) -> Result<(), Error> {
+    let api = client.all::<Node>();
+    for node in api.list_labeled(&format!("{NODE_LABEL}={name}")).await? {
+        if !is_node_ready(&node) {
+            api.remove(node.name()).await?;
+        }
+    }
+    Ok(())
 }

@@ -2,16 +2,18 @@
 //! A pass that finds nothing to do starts no run, so it adds nothing to the journal.
 
 mod alerts;
+mod node_objects;
 mod observation;
 mod os_updates;
 mod policy;
+mod relocation;
 mod repair;
 mod scaling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kube_api::backups::BackupProblem;
-use castrum_model::names::NodeName;
+use castrum_model::names::Timestamp;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, RepairStep};
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
@@ -29,7 +31,9 @@ use crate::change::report::PlanReport;
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 use crate::software::Software;
+use node_objects::observe_readiness;
 use observation::{Observation, down_nodes, has_possible_steps, name_lost_data, software_hold, waiting};
+use policy::WatchedNode;
 use repair::{Repair, reboot, save_log};
 use scaling::Autoscaler;
 
@@ -81,7 +85,7 @@ pub struct Watch {
 /// The nodes that have been down for long enough.
 #[derive(Default)]
 struct DueSteps {
-    reboots: Vec<NodeName>,
+    reboots: Vec<WatchedNode>,
     replacements: Vec<Repair>,
 }
 
@@ -176,7 +180,7 @@ impl Watch {
         // A node that installs updates may be down for its own reboot.
         let batch = observation.record.state.os_updates().batch();
         let repair = if batch.is_empty() {
-            if reboot_one(&operation, &observation.preview, &due.reboots, pass).await {
+            if Box::pin(reboot_one(&operation, &observation.preview, &due.reboots, pass)).await {
                 return Ok(());
             }
             Box::pin(self.choose_repair(context, &observation, due.replacements, pass)).await?
@@ -184,10 +188,11 @@ impl Watch {
             Some(Repair::UpdateOs(batch.iter().cloned().collect()))
         };
 
+        let now = observation.plan.now;
         // A simulated site saves its state when it is dropped, which after the run would undo the repair.
         drop(observation);
         match repair {
-            Some(repair) => Box::pin(self.run(&mut operation, repair, pass)).await,
+            Some(repair) => Box::pin(self.run(&mut operation, repair, now, pass)).await,
             None => Ok(()),
         }
     }
@@ -231,6 +236,8 @@ impl Watch {
     ) -> Result<DueSteps, Error> {
         let context = operation.context;
         let Observation { record, preview, plan, nodes, obstacle, .. } = observation;
+        observe_readiness(context, nodes).await;
+
         let mut log = record.state.repairs().clone();
         log.observe(down_nodes(preview, nodes), plan.now);
         if obstacle.is_none() {
@@ -250,7 +257,7 @@ impl Watch {
         for node in nodes.iter().filter(|node| node.is_down) {
             let (step, message) = policy::next_step(node, nodes, &log, &context.blueprint.watch, plan.now);
             match step {
-                Some(RepairStep::Reboot) => due.reboots.push(node.name.clone()),
+                Some(RepairStep::Reboot) => due.reboots.push(node.clone()),
                 Some(RepairStep::Replace) => due.replacements.push(Repair::Replace(node.name.clone())),
                 None => {}
             }
@@ -276,10 +283,16 @@ impl Watch {
         let scaling = Box::pin(self.autoscaler.decide(context, observation, is_intact)).await;
         let scaling = pass.unless_failed(scaling).flatten();
 
+        let successors = relocation::successors(&preview.desired, &preview.observed, nodes, plan.now);
+        if !successors.is_empty() {
+            repairs.insert(0, Repair::Relocate { successors });
+        }
+
         let adds_nodes = matches!(scaling, Some(Repair::AddNodes(_)));
         // The run that adds nodes also takes the other steps, but may not replace a machine that had volumes.
         if has_steps && (has_down_nodes || !adds_nodes) {
-            repairs.push(Repair::Platform);
+            let stopped = nodes.iter().filter(|node| node.is_stopped).map(|node| node.name.clone());
+            repairs.push(Repair::Platform { stopped: stopped.collect() });
         } else if !adds_nodes {
             repairs.extend(record.state.repairs().may_have_lost_claims.then_some(Repair::Restore));
             let is_needed = Box::pin(needs_software_repair(context, preview, record, pass)).await;
@@ -301,13 +314,14 @@ impl Watch {
         &mut self,
         operation: &mut Operation<'_>,
         repair: Repair,
+        now: Timestamp,
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
         let context = operation.context;
         let (preempter, preemption) = Cancel::new();
         operation.preemption = Some(preemption);
         let preempt = async {
-            if matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes { .. }) {
+            if matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_)) {
                 Box::pin(self.autoscaler.await_further_demand(context)).await;
                 preempter.cancel();
             }
@@ -316,7 +330,7 @@ impl Watch {
 
         let result = tokio::select! {
             biased;
-            result = Box::pin(repair.run(operation)) => result,
+            result = Box::pin(repair.run(operation, now)) => result,
             never = preempt => match never {},
         };
         let result = match result {
@@ -326,7 +340,7 @@ impl Watch {
 
         match (&repair, result) {
             (Repair::UpdateOs(nodes), result) => os_updates::record_result(context, nodes, result)?,
-            (Repair::AddNodes(_) | Repair::RemoveNodes { .. }, Err(error)) => {
+            (Repair::AddNodes(_) | Repair::RemoveNodes(_), Err(error)) => {
                 pass.actions
                     .push(Box::pin(self.autoscaler.record_failure(operation, &repair, &error)).await?);
             }
@@ -386,14 +400,14 @@ fn pause(context: &Context, observation: &Observation, pass: &mut WatchPass) -> 
 async fn reboot_one(
     operation: &Operation<'_>,
     preview: &Preview,
-    nodes: &[NodeName],
+    nodes: &[WatchedNode],
     pass: &mut WatchPass,
 ) -> bool {
     for node in nodes {
         match reboot(operation, preview, node).await {
             Ok(false) => {}
             Ok(true) => {
-                pass.actions.push(format!("rebooted {node}"));
+                pass.actions.push(format!("rebooted {}", node.name));
                 return true;
             }
             Err(error) => drop(pass.alerts.insert(WatchAlert::RepairFailed, error.summary())),
@@ -461,7 +475,7 @@ mod tests {
         let mut watch = Watch::default();
         let mut attempts = Vec::new();
         for pass in 0..200 {
-            let next = watch.next_repair(vec![failing.clone(), Repair::Platform]).expect("a repair");
+            let next = watch.next_repair(vec![failing.clone(), Repair::Software]).expect("a repair");
             if next == failing {
                 attempts.push(pass);
                 watch

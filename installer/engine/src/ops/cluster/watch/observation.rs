@@ -1,5 +1,6 @@
 //! Observes the cluster for one pass, and finds the reasons why nothing may change.
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::watch::WatchPolicy;
 use castrum_planner::data_loss::{ObservedVolume, lost_with_resources};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
@@ -9,10 +10,11 @@ use castrum_planner::software::SoftwarePlan;
 use itertools::Itertools as _;
 
 use super::WatchAlert;
-use super::policy::{self, WatchedNode};
+use super::policy::{self, Readiness, WatchedNode};
 use crate::access::environment::record_with_local_programs;
 use crate::access::preview::{Preview, preview};
 use crate::change::operation::Operation;
+use crate::change::out_of_service::is_stopped;
 use crate::change::report::PlanReport;
 use crate::error::Error;
 use crate::project::applied_inputs::other_version;
@@ -35,7 +37,7 @@ impl Observation {
         let preview = preview(context, frontend, Some(record.clone())).await?;
         preview.refuse_outdated_state(&context.project)?;
 
-        let nodes = watched_nodes(&preview);
+        let nodes = watched_nodes(&context.blueprint, &preview);
         let plan = preview.plan(frontend, context.platform(), &context.document, Some(&record))?;
         let hold = hold(&preview, &plan, &nodes, &context.blueprint.watch);
         let obstacle =
@@ -69,10 +71,10 @@ fn apply_obstacle(
         .then(|| (WatchAlert::Waiting, message.to_owned())))
 }
 
-/// The nodes whose timers run. A person may have stopped a cordoned one.
+/// The nodes whose timers run.
 pub(super) fn down_nodes(preview: &Preview, nodes: &[WatchedNode]) -> Vec<DownNode> {
     let Preview { desired, observed, .. } = preview;
-    let down = nodes.iter().filter(|node| node.is_down && !node.is_cordoned).map(|node| DownNode {
+    let down = nodes.iter().filter(|node| node.needs_timer(desired.state.repairs())).map(|node| DownNode {
         name: node.name.clone(),
         incarnation: observed
             .machine(&desired.nodes[&node.name].machine)
@@ -82,13 +84,17 @@ pub(super) fn down_nodes(preview: &Preview, nodes: &[WatchedNode]) -> Vec<DownNo
     down.collect()
 }
 
-pub(super) fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
+pub(super) fn watched_nodes(blueprint: &Blueprint, preview: &Preview) -> Vec<WatchedNode> {
     let Preview { desired, observed, clock, .. } = preview;
     let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, clock.now());
     let nodes = desired.nodes.iter().map(|(name, node)| WatchedNode {
         name: name.clone(),
         role: node.role,
         is_down: health.nodes[name].is_down() && !desired.state.scaling().is_joining(name),
+        is_stopped: is_stopped(name, desired, observed),
+        readiness: Readiness::Unknown,
+        is_ephemeral: desired.machine_spec(node).is_some_and(policy::is_spot)
+            || blueprint.groups.get(&node.group).is_some_and(|group| group.autoscale.is_some()),
         is_local: desired.local_master.as_ref() == Some(name),
         has_machine: observed.resources.contains_key(&node.machine),
         is_cordoned: desired.state.cordons().contains_key(name),
@@ -110,8 +116,8 @@ pub(super) fn name_lost_data(volumes: &[ObservedVolume], preview: &Preview, node
     }
 }
 
-/// Whether `plan` has steps other than those for SSH hosts that do not answer. A run for those would fail in every
-/// pass, and its backoff would delay later repairs.
+/// Whether `plan` has steps other than those for SSH hosts that do not answer, and for the silent node agents of Ready
+/// nodes. A run for those would fail in every pass, and its backoff would delay later repairs.
 pub(super) fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[WatchedNode]) -> bool {
     let is_unreachable_host = |health: &&WatchedNode| {
         let node = &preview.desired.nodes[&health.name];
@@ -123,6 +129,13 @@ pub(super) fn has_possible_steps(preview: &Preview, plan: &PlanReport, nodes: &[
     let first_round = plan.forecast.rounds.iter().find(|round| !round.steps.is_empty());
     first_round.into_iter().flat_map(|round| &round.steps).any(|step| {
         let name = step.action.node();
+        let is_silent = |node: &WatchedNode| {
+            Some(&node.name) == name.as_ref() && node.readiness == Readiness::Ready && !node.is_stopped
+        };
+        if nodes.iter().any(is_silent) {
+            return false;
+        }
+
         // A node agent that still reports can receive a new certificate or manifest without SSH.
         let host = unreachable.iter().find(|host| Some(&host.name) == name.as_ref());
         host.is_none_or(|host| !host.is_down && !matches!(step.action, Action::Ensure(_)))

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::watch::WatchPolicy;
 use castrum_model::names::{NodeName, Role, Timestamp};
+use castrum_model::network::AGENT_PORT;
+use castrum_model::resource::MachineSpec;
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_planner::data_loss::{Data, DataLossPlan};
 use castrum_planner::health::{ClusterHealth, RootCause};
@@ -21,7 +23,13 @@ pub(super) struct WatchedNode {
     pub(super) role: Role,
     /// Whether the node has no machine, or no heartbeat within `timeouts.heartbeat`.
     pub(super) is_down: bool,
+    /// Whether the provider confirms that the machine is off or deleted.
+    pub(super) is_stopped: bool,
+    /// Only observed for a node that is down.
+    pub(super) readiness: Readiness,
     pub(super) has_machine: bool,
+    /// Whether the machine is expected to come and go: it is a spot machine, or its group has `autoscale`.
+    pub(super) is_ephemeral: bool,
     pub(super) is_cordoned: bool,
     /// Whether `node replace` or an earlier pass has requested a replacement that is not finished.
     pub(super) is_being_replaced: bool,
@@ -33,8 +41,68 @@ pub(super) struct WatchedNode {
     pub(super) data_loss: Option<String>,
 }
 
+/// What Kubernetes says about a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Readiness {
+    Ready,
+    /// The Node is not Ready, or does not exist, or the stack has no Kubernetes.
+    NotReady,
+    /// The API has not answered.
+    Unknown,
+}
+
+impl WatchedNode {
+    /// Whether the provider has taken back an ephemeral machine. A new one is routine, and needs no budget.
+    pub(super) fn is_reclaimed(&self) -> bool {
+        self.is_ephemeral && self.is_stopped
+    }
+
+    /// Why the node may still serve although it is down, with the next step for a person. Such a node is left alone.
+    pub(super) fn reason_to_spare(&self) -> Option<String> {
+        let name = &self.name;
+        if !self.is_down || self.is_stopped {
+            return None;
+        }
+
+        let (evidence, next_step) = match self.readiness {
+            Readiness::NotReady => return None,
+            Readiness::Ready => (
+                "Kubernetes reports its Node as Ready",
+                format!(
+                    "run `castrum node ssh {name} -- sudo systemctl restart castrum-agent`, and check that the masters' \
+                     port {AGENT_PORT}/tcp is open"
+                ),
+            ),
+            Readiness::Unknown => ("the Kubernetes API cannot be read", "see `castrum status`".to_owned()),
+        };
+        Some(format!(
+            "the node agent of {name} does not report, but {evidence}, so it is neither rebooted nor replaced; {next_step}"
+        ))
+    }
+
+    /// Whether the node's timers run. A person may have stopped a cordoned one. An API that does not answer starts no timer,
+    /// and ends none, because it often fails for a moment when a master reboots.
+    pub(super) fn needs_timer(&self, log: &RepairLog) -> bool {
+        let continues = self.readiness == Readiness::Unknown && log.has_timer(&self.name);
+        self.is_down && !self.is_cordoned && (continues || self.reason_to_spare().is_none())
+    }
+
+    /// Whether another node may take this one's place. A machine that is only off stays while it has data.
+    pub(super) fn may_relocate(&self) -> bool {
+        let is_gone = self.is_reclaimed() && self.is_down && self.readiness == Readiness::NotReady;
+        let has_data = self.has_machine && self.data_loss.is_some();
+        is_gone && !has_data && !self.is_cordoned && !self.is_being_replaced
+    }
+}
+
+/// Whether the machine has the clouds' setting `spot`, from its group or else from its site.
+pub(super) fn is_spot(machine: &MachineSpec) -> bool {
+    let of_site = machine.settings.get("spot").is_some_and(|value| value == "true");
+    machine.group_settings.get("spot").and_then(serde_json::Value::as_bool).unwrap_or(of_site)
+}
+
 /// Why no repair may run, if too much of the cluster is down. Such failures usually have a cause that new machines
-/// do not fix, such as a network partition.
+/// do not fix, such as a network partition. Machines that are off or deleted do not count, because their cause is known.
 pub(super) fn pause_reason(nodes: &[WatchedNode], max_percent: u64) -> Option<String> {
     let masters = || nodes.iter().filter(|node| node.role == Role::Master);
     let up = masters().filter(|node| !node.is_down).count();
@@ -43,7 +111,7 @@ pub(super) fn pause_reason(nodes: &[WatchedNode], max_percent: u64) -> Option<St
         return Some(format!("only {up} of {all} masters are reachable"));
     }
     let allowed = (nodes.len() as u64 * max_percent / 100).max(1);
-    let down = nodes.iter().filter(|node| node.is_down).count();
+    let down = nodes.iter().filter(|node| node.is_down && !node.is_stopped).count();
     (down as u64 > allowed).then(|| {
         format!("{down} of {} nodes are down, and `watch.maxUnhealthy` allows {allowed}", nodes.len())
     })
@@ -115,9 +183,13 @@ pub(super) fn next_step(
     policy: &WatchPolicy,
     now: Timestamp,
 ) -> (Option<RepairStep>, String) {
+    if let Some(reason) = node.reason_to_spare() {
+        return (None, reason);
+    }
+
     let name = &node.name;
     let names = [name.clone()];
-    let is_over_budget = !log.clone().spend_budget(&names, policy, now);
+    let is_over_budget = !node.is_reclaimed() && !log.clone().spend_budget(&names, policy, now);
     let obstacle = replacement_obstacle(node, nodes, policy)
         .or_else(|| is_over_budget.then(|| budget_message(&names, policy)));
 
@@ -127,7 +199,9 @@ pub(super) fn next_step(
     };
     let step = log.due_step(name, policy, now).filter(is_possible);
     let refusal = obstacle.map(|obstacle| format!(" and is not replaced: {obstacle}"));
-    (step, format!("{name} is down{}", refusal.unwrap_or_default()))
+    let loss = node.data_loss.as_ref().filter(|_| !node.has_machine);
+    let loss = loss.map_or_default(|loss| format!("; its machine is deleted, which {loss}"));
+    (step, format!("{name} is down{}{loss}", refusal.unwrap_or_default()))
 }
 
 pub(super) fn budget_message(nodes: &[NodeName], policy: &WatchPolicy) -> String {
@@ -141,12 +215,19 @@ pub(super) fn budget_message(nodes: &[NodeName], policy: &WatchPolicy) -> String
 /// Why the machine of `node`, which is down, must not be replaced now.
 fn replacement_obstacle(node: &WatchedNode, nodes: &[WatchedNode], policy: &WatchPolicy) -> Option<String> {
     let forbids_loss = node.has_machine && policy.max_backup_age_seconds.is_none();
+    // Its disks are intact, and a new machine would need the same capacity as its start.
+    let is_only_off = node.has_machine && node.is_reclaimed();
     if node.is_cordoned {
         Some("cordoned nodes are not replaced".to_owned())
     } else if node.is_local {
         Some("only another master's `watch` may do that".to_owned())
     } else if !node.is_replaceable {
         Some("its provider cannot create another host".to_owned())
+    } else if let Some(loss) = node.data_loss.as_ref().filter(|_| is_only_off) {
+        let name = &node.name;
+        Some(format!(
+            "its machine is only off, and a replacement {loss}; `castrum node replace {name}` gives that data up"
+        ))
     } else if let Some(loss) = node.data_loss.as_ref().filter(|_| forbids_loss) {
         Some(format!("a replacement {loss}; `watch.restoreVolumes` permits a restore from backups"))
     } else {
@@ -221,6 +302,7 @@ mod tests {
         AgentReachability, ComponentProblem, MachineState, NodeHealth, NodeProblem, ReleaseProblem,
     };
     use castrum_planner::plan::StepReason;
+    use serde_json::json;
 
     use super::*;
 
@@ -230,7 +312,10 @@ mod tests {
             name: format!("nodes-{}", index + 1).parse().unwrap(),
             role: if index < 3 { Role::Master } else { Role::Agent },
             is_down: down.contains(&index),
+            is_stopped: false,
+            readiness: Readiness::NotReady,
             has_machine: true,
+            is_ephemeral: false,
             is_cordoned: false,
             is_being_replaced: false,
             is_local: false,
@@ -253,6 +338,38 @@ mod tests {
             let reason = pause_reason(&cluster(7, down), limit);
             assert_eq!(reason.is_some(), pauses, "{down:?} with {limit}");
         }
+    }
+
+    #[test]
+    fn stopped_machines_count_only_toward_the_majority_of_masters() {
+        for (down, pauses) in [([0, 3, 4, 5, 6].as_slice(), false), (&[0, 1], true)] {
+            let mut nodes = cluster(4, down);
+            for node in &mut nodes {
+                node.is_stopped = node.is_down;
+            }
+            assert_eq!(pause_reason(&nodes, 40).is_some(), pauses, "{down:?}");
+        }
+    }
+
+    #[test]
+    fn spot_setting_of_a_group_overrides_that_of_its_site() {
+        let is_spot_with = |site: serde_json::Value, group: serde_json::Value| {
+            let machine = json!({
+                "node": "agents-1",
+                "role": "agent",
+                "size": { "cpus": 1, "memory_mib": 1, "disk_gib": 1 },
+                "disks": [],
+                "open_ports": [],
+                "settings": site,
+                "group_settings": group,
+            });
+            is_spot(&serde_json::from_value(machine).unwrap())
+        };
+
+        assert!(!is_spot_with(json!({}), json!({})));
+        assert!(is_spot_with(json!({ "spot": "true" }), json!({})));
+        assert!(is_spot_with(json!({}), json!({ "spot": true })));
+        assert!(!is_spot_with(json!({ "spot": "true" }), json!({ "spot": false })));
     }
 
     #[test]
@@ -303,6 +420,11 @@ mod tests {
         assert!(!is_replaced(Some(1), |nodes| nodes[3].is_local = true));
         assert!(!is_replaced(Some(1), |nodes| nodes[3].is_replaceable = false));
         assert!(!is_replaced(Some(1), |nodes| nodes[4].is_being_replaced = true));
+        assert!(!is_replaced(Some(1), |nodes| {
+            nodes[3].is_ephemeral = true;
+            nodes[3].is_stopped = true;
+            nodes[3].data_loss = Some("loses data".into());
+        }));
         for age in [None, Some(1)] {
             assert_eq!(
                 is_replaced(age, |nodes| nodes[3].data_loss = Some("loses data".into())),

@@ -1,12 +1,17 @@
 //! Carries out one repair, within the policy's limits.
 
+use std::collections::BTreeMap;
+
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_planner::lock::{ClusterState, RepairLog, StateChange};
 use castrum_planner::plan::Action;
 use castrum_provider::PowerState;
+use itertools::Itertools as _;
 
+use super::node_objects::{delete_node, observe_readiness};
 use super::observation::{hold, software_hold, watched_nodes};
-use super::policy;
+use super::policy::{self, WatchedNode};
+use super::scaling::pause_failed_zones;
 use crate::access::preview::Preview;
 use crate::change::approve::approve;
 use crate::change::check::CheckedPlan;
@@ -22,30 +27,38 @@ use crate::project::context::Context;
 /// The work for one run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Repair {
-    Platform,
+    /// Takes the planner's steps. With other `stopped` nodes, it is another repair, which earlier failures do not delay.
+    Platform {
+        stopped: Vec<NodeName>,
+    },
     Software,
     Replace(NodeName),
+    /// Gives the places of reclaimed nodes to their `successors` in other zones.
+    Relocate {
+        successors: BTreeMap<NodeName, NodeName>,
+    },
     /// Restores the claims that a replacement has left without a volume.
     Restore,
     AddNodes(Vec<NodeName>),
-    RemoveNodes {
-        nodes: Vec<NodeName>,
-        decided_at: Timestamp,
-    },
+    RemoveNodes(Vec<NodeName>),
     /// Begins or continues the OS update of a batch.
     UpdateOs(Vec<NodeName>),
 }
 
 impl Repair {
     /// Runs the repair, and returns a sentence that describes it. `None` if there turns out to be nothing to do.
-    pub(super) async fn run(&self, operation: &Operation<'_>) -> Result<Option<String>, Error> {
+    pub(super) async fn run(
+        &self,
+        operation: &Operation<'_>,
+        now: Timestamp,
+    ) -> Result<Option<String>, Error> {
         let Operation { context, frontend, .. } = *operation;
         let policy = &context.blueprint.watch;
-        let mut checked = self.plan(operation).await?;
+        let mut checked = self.plan(operation, now).await?;
 
         // This plan is from a new observation, so the policy must hold for it too.
         let Plan { preview, report, .. } = checked.plan();
-        let nodes = watched_nodes(preview);
+        let mut nodes = watched_nodes(&context.blueprint, preview);
         if let Self::Replace(replaced) = self
             && nodes.iter().any(|node| node.name == *replaced && !node.is_down)
         {
@@ -63,27 +76,33 @@ impl Repair {
             log.may_have_lost_claims = false;
             return save_log(context, log).map(|()| None);
         }
-        if !log.spend_budget(&created, policy, report.now) {
-            return Err(Error::refused(policy::budget_message(&created, policy)));
+        let is_reclaimed =
+            |name: &NodeName| nodes.iter().any(|node| node.name == *name && node.is_reclaimed());
+        let budgeted: Vec<_> = created.iter().filter(|name| !is_reclaimed(name)).cloned().collect();
+        if !log.spend_budget(&budgeted, policy, report.now) {
+            return Err(Error::refused(policy::budget_message(&budgeted, policy)));
         }
         log.may_have_lost_claims |= !created.is_empty() && policy.max_backup_age_seconds.is_some();
 
-        // A master that only seems dead would keep its keys, and a volume would be in use twice.
         let removals = preview.removals();
-        for node in nodes.iter().filter(|node| node.is_down) {
-            let machine = &preview.desired.nodes[&node.name].machine;
-            if removals.contains(machine)
-                && (node.role == Role::Master || !report.data_loss.losses.is_empty())
-            {
+        nodes.retain(|node| node.is_down && removals.contains(&preview.desired.nodes[&node.name].machine));
+        confirm_outages(context, &mut nodes).await?;
+        for node in &nodes {
+            // A master that only seems dead would keep its keys, and a volume would be in use twice.
+            if node.role == Role::Master || !report.data_loss.losses.is_empty() {
                 require_quorum_without(preview, &node.name)?;
-                power_off(preview, machine).await?;
+                power_off(preview, &preview.desired.nodes[&node.name].machine).await?;
             }
+        }
+        if let Self::Relocate { successors } = self {
+            Box::pin(release_nodes(context, preview, successors.keys())).await?;
         }
 
         checked.change_state(StateChange::SetRepairs(log));
         let approved = checked.approve(frontend, Confirmation::Implied("This repairs the cluster."))?;
         let result = Box::pin(approved.execute(operation)).await?;
         if let Some(class) = result.run.failure {
+            pause_failed_zones(context, &result)?;
             let platform = result.run.outcome.plan.failures.iter();
             let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
             let software = result.errors.iter().map(Error::summary);
@@ -94,21 +113,36 @@ impl Repair {
         let mut log = result.record.state.repairs().clone();
         log.end_outages(&created);
         save_log(context, log)?;
-        Ok(Some(match self {
+        Ok(Some(self.describe(&created)))
+    }
+
+    /// The sentence for a completed repair that has `created` machines in place of lost ones.
+    fn describe(&self, created: &[NodeName]) -> String {
+        match self {
             Self::Software => "repaired the software".to_owned(),
             Self::Restore => "restored the lost volumes".to_owned(),
             Self::AddNodes(nodes) => format!("added {} for unschedulable pods", nodes.join(", ")),
-            Self::RemoveNodes { nodes, .. } => format!("removed the unneeded {}", nodes.join(", ")),
+            Self::RemoveNodes(nodes) => format!("removed the unneeded {}", nodes.join(", ")),
             Self::UpdateOs(nodes) => format!("updated the OS of {}", nodes.join(", ")),
+            Self::Relocate { successors } => {
+                let mut pairs = successors.iter().map(|(node, successor)| format!("{node} with {successor}"));
+                format!("replaced {} in another zone", pairs.join(", "))
+            }
             _ if created.is_empty() => "repaired the cluster".to_owned(),
             _ => format!("replaced {}", created.join(", ")),
-        }))
+        }
     }
 
-    fn state_change(&self, state: &ClusterState) -> Option<StateChange> {
+    fn state_change(&self, state: &ClusterState, now: Timestamp) -> Option<StateChange> {
         let mut scaling = state.scaling().clone();
         match self {
-            Self::Platform | Self::Software | Self::Restore => None,
+            Self::Platform { .. } | Self::Software | Self::Restore => None,
+            Self::Relocate { successors } => {
+                for (node, successor) in successors {
+                    scaling.substitute(node, successor, now);
+                }
+                Some(StateChange::SetScaling(scaling))
+            }
             Self::Replace(node) => {
                 Some(StateChange::MarkForReplacement { node: node.clone(), requested: true })
             }
@@ -118,9 +152,9 @@ impl Repair {
                 }
                 Some(StateChange::SetScaling(scaling))
             }
-            Self::RemoveNodes { nodes, decided_at } => {
+            Self::RemoveNodes(nodes) => {
                 for node in nodes {
-                    scaling.remove(node, *decided_at);
+                    scaling.remove(node, now);
                 }
                 Some(StateChange::SetScaling(scaling))
             }
@@ -133,11 +167,11 @@ impl Repair {
     }
 
     /// If volumes that are already lost may not be restored, the plan leaves them out. Their node is still worth a new machine.
-    async fn plan<'a>(&self, operation: &Operation<'a>) -> Result<CheckedPlan<'a>, Error> {
+    async fn plan<'a>(&self, operation: &Operation<'a>, now: Timestamp) -> Result<CheckedPlan<'a>, Error> {
         let policy = &operation.context.blueprint.watch;
         let plan = async |allows_restores| {
             let mut record = operation.context.existing_record()?;
-            if let Some(change) = self.state_change(&record.state) {
+            if let Some(change) = self.state_change(&record.state, now) {
                 record.state.apply(change);
             }
             let goal = if *self == Self::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
@@ -148,7 +182,7 @@ impl Repair {
             .await
         };
 
-        let is_repair = !matches!(self, Self::AddNodes(_) | Self::RemoveNodes { .. } | Self::UpdateOs(_));
+        let is_repair = !matches!(self, Self::AddNodes(_) | Self::RemoveNodes(_) | Self::UpdateOs(_));
         let checked = plan(is_repair && policy.max_backup_age_seconds.is_some()).await?;
         let Plan { report, preview, .. } = checked.plan();
 
@@ -178,6 +212,30 @@ impl Repair {
             Err(Error::refused(obstacle))
         }
     }
+}
+
+/// Fails if one of `nodes` may serve. Kubernetes is asked again, because the decision to stop them can be minutes old.
+async fn confirm_outages(context: &Context, nodes: &mut [WatchedNode]) -> Result<(), Error> {
+    observe_readiness(context, nodes).await;
+    nodes.iter().find_map(WatchedNode::reason_to_spare).map_or(Ok(()), |reason| Err(Error::refused(reason)))
+}
+
+/// Prepares reclaimed nodes to leave their groups. Fails if the machine of one has started since the decision.
+async fn release_nodes(
+    context: &Context,
+    preview: &Preview,
+    nodes: impl Iterator<Item = &NodeName>,
+) -> Result<(), Error> {
+    let observed = &preview.observed;
+    for node in nodes {
+        let path = observed.machine_paths().find(|path| path.name == node.as_str());
+        match path.and_then(|path| observed.machine(path)) {
+            None => delete_node(context, node).await?,
+            Some(machine) if machine.power == PowerState::Off => {}
+            Some(_) => return Err(Error::refused(format!("{node} runs again and was not replaced"))),
+        }
+    }
+    Ok(())
 }
 
 /// The nodes that get a new machine in place of a lost one.
@@ -219,12 +277,14 @@ async fn power_off(preview: &Preview, machine: &ResourcePath) -> Result<(), Erro
 }
 
 /// Cycles the power of a node's machine, and does not wait for the node. Returns `false` if its provider cannot do that.
-/// The shutdown is graceful if the machine still responds, because only its node agent may have failed.
+/// The shutdown is graceful if the machine still responds, because its pods may still run.
 pub(super) async fn reboot(
     operation: &Operation<'_>,
     preview: &Preview,
-    node: &NodeName,
+    watched: &WatchedNode,
 ) -> Result<bool, Error> {
+    let node = &watched.name;
+    confirm_outages(operation.context, &mut [watched.clone()]).await?;
     require_quorum_without(preview, node)?;
 
     // A reboot that fails or is impossible counts too, so that the replacement follows.

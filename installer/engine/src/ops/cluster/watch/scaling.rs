@@ -11,7 +11,9 @@ use castrum_model::names::{Digest, GroupName, NodeName, Role, Timestamp};
 use castrum_model::resource::{PowerState, Size};
 use castrum_model::status::Phase;
 use castrum_model::volumes::Resources;
+use castrum_planner::desired::Desired;
 use castrum_planner::lock::{JoiningNode, LeavingNode, ScalingLog, StateChange};
+use castrum_planner::plan::StepId;
 use castrum_provider::Clock as _;
 use castrum_software::kubernetes::autoscaling::{read_objects, record_event, unschedulable_pods};
 use castrum_state::clock::SystemClock;
@@ -26,6 +28,7 @@ use super::repair::{Repair, save};
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::change::data_loss::observe_volumes;
+use crate::change::execute::ApplyResult;
 use crate::change::operation::Operation;
 use crate::change::volume_moves::planned_node;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -132,10 +135,11 @@ impl Autoscaler {
         self.attempts.record(&decision);
 
         let mut added: Vec<_> = decision.additions.keys().copied().cloned().collect();
-        let growing = groups.iter().filter(|group| !group.is_paused);
-        added.extend(
-            growing.flat_map(|group| group.members.keys()).filter(|node| log.is_joining(node)).cloned(),
-        );
+        let may_continue = |name: &&NodeName| {
+            let node = &preview.desired.nodes[*name];
+            log.is_joining(name) && !log.is_paused(&node.group, node.zone.as_deref(), plan.now)
+        };
+        added.extend(groups.iter().flat_map(|group| group.members.keys()).filter(may_continue).cloned());
 
         log.observe_unneeded(&if is_intact { decision.unneeded.clone() } else { BTreeSet::new() }, plan.now);
         let due =
@@ -152,7 +156,7 @@ impl Autoscaler {
 
         self.groups = groups;
         if added.is_empty() {
-            return Ok((!due.is_empty()).then_some(Repair::RemoveNodes { nodes: due, decided_at: plan.now }));
+            return Ok((!due.is_empty()).then_some(Repair::RemoveNodes(due)));
         }
         for group in &mut self.groups {
             group.boot(&added);
@@ -179,12 +183,12 @@ impl Autoscaler {
         if let Repair::AddNodes(nodes) = repair {
             failed.extend(nodes.iter().filter(|node| !has_joined(&preview, node, plan.now)));
             for node in &failed {
-                log.record_failure(node, &cause, plan.now);
+                log.record_failure(node, zone_of(&preview.desired, node), &cause, plan.now);
                 if log.is_joining(node) && !has_machine(&preview, node) {
                     log.remove(node, plan.now);
                 }
             }
-        } else if let Repair::RemoveNodes { nodes, .. } = repair {
+        } else if let Repair::RemoveNodes(nodes) = repair {
             failed.extend(nodes.iter().filter(|node| has_machine(&preview, node)));
             for node in &failed {
                 log.postpone_removal(node, plan.now);
@@ -261,6 +265,10 @@ async fn objects(context: &Context) -> Result<Objects, Error> {
     if context.has_kubernetes_api() {
         return Ok(read_objects(&kubernetes(context).await?.client).await?);
     }
+    simulated_objects(context)
+}
+
+pub(super) fn simulated_objects(context: &Context) -> Result<Objects, Error> {
     match std::fs::read(context.project.work_dir().join(SIMULATED_OBJECTS_FILE)) {
         Ok(json) => serde_json::from_slice(&json).with_class(ErrorClass::Other),
         Err(_) => Ok(Objects::default()),
@@ -335,6 +343,7 @@ impl GroupSource<'_> {
                 .allocatable(name, &settings)
                 .unwrap_or_else(|| estimated_allocatable(group.size)),
             is_paused: log.pause_cause(name, self.now).is_some(),
+            paused_zones: log.paused_zones(name, self.now).into_keys().map(str::to_owned).collect(),
             members,
             spare_nodes,
         }
@@ -381,6 +390,29 @@ fn has_joined(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
     has_machine(preview, name) && is_healthy(preview, name, now)
 }
 
+/// The zone of a declared or a spare node.
+fn zone_of<'a>(desired: &'a Desired, name: &NodeName) -> Option<&'a str> {
+    desired.nodes.get(name).or_else(|| desired.spare_nodes.get(name))?.zone.as_deref()
+}
+
+/// Pauses each group in the zones where a run has failed to create or to start one of its machines.
+pub(super) fn pause_failed_zones(context: &Context, result: &ApplyResult) -> Result<(), Error> {
+    let ApplyResult { run, desired, record, .. } = result;
+    if run.failure == Some(ErrorClass::Interrupted) {
+        return Ok(());
+    }
+
+    let mut log = record.state.scaling().clone();
+    for (step, failure) in &run.outcome.observed.failures {
+        if let StepId::Ensure { path } = step
+            && let Some(node) = path.node()
+        {
+            log.record_failure(&node, zone_of(desired, &node), &failure.message, run.ended_at);
+        }
+    }
+    save(context, StateChange::SetScaling(log))
+}
+
 /// Saves `log` with the outcome of earlier additions and removals, whether their runs have ended or were stopped.
 pub(super) fn end_changes(
     context: &Context,
@@ -404,7 +436,7 @@ pub(super) fn end_changes(
             JoiningNode::Failed
         }
     };
-    log.end_additions(joining, now);
+    log.end_additions(joining, |name| zone_of(&preview.desired, name), now);
     save(context, StateChange::SetScaling(log))
 }
 
@@ -412,11 +444,15 @@ pub(super) fn alerts<'a>(
     context: &'a Context,
     observation: &'a Observation,
 ) -> impl Iterator<Item = (WatchAlert, String)> {
-    scaled_groups(context).filter_map(|(name, _)| {
-        let cause = observation.record.state.scaling().pause_cause(name, observation.plan.now)?;
-        Some((
-            WatchAlert::ScalingFailed(name.clone()),
-            format!("the group {name} has failed to grow: {cause}"),
-        ))
+    let log = observation.record.state.scaling();
+    let now = observation.plan.now;
+    scaled_groups(context).filter_map(move |(name, _)| {
+        let everywhere = log.pause_cause(name, now).map(|cause| format!(": {cause}"));
+        let zones = log.paused_zones(name, now).into_iter();
+        let in_zones = zones.map(|(zone, cause)| format!(" in the zone {zone}: {cause}"));
+
+        let causes = everywhere.into_iter().chain(in_zones).join(";");
+        let message = format!("the group {name} has failed to grow{causes}");
+        (!causes.is_empty()).then(|| (WatchAlert::ScalingFailed(name.clone()), message))
     })
 }
