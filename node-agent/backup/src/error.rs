@@ -1,4 +1,4 @@
-//! The errors of this crate. None contains a key, a credential or a bucket's response.
+//! The errors of this crate. None contains a key or a credential.
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -9,7 +9,7 @@ const USE_CURRENT_KEYRING: &str = "use the keyring from after the last key rotat
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     #[error("failed to access the backup store `{location}`: {cause}")]
-    Storage { location: String, cause: String },
+    Storage { location: String, cause: String, fix: Option<&'static str> },
     #[error("the credential for `{location}` is not valid; expected {expected}")]
     Credential { location: String, expected: &'static str },
     #[error(
@@ -36,7 +36,7 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn storage(location: &str, cause: impl Into<String>) -> Self {
-        Self::Storage { location: location.to_owned(), cause: cause.into() }
+        Self::Storage { location: location.to_owned(), cause: cause.into(), fix: None }
     }
 
     pub(crate) fn damaged(name: &str, cause: impl Into<String>) -> Self {
@@ -45,9 +45,7 @@ impl Error {
 
     pub fn hint(&self) -> Option<String> {
         let hint: &str = match self {
-            Self::Storage { cause, .. } if cause.starts_with("the credential") => {
-                "check the bucket's credential and endpoint; the masters keep their old credential until `castrum apply`"
-            }
+            Self::Storage { fix: Some(fix), .. } => fix,
             Self::Storage { location, .. } if location.contains("://") => {
                 "check the bucket's URL, endpoint and region, and that its credential may list, read, write and delete"
             }

@@ -13,6 +13,7 @@
 //!   restic/SUBJECT-KEYID/   the files of a claim, or the images; later generations end in `-N`
 //! ```
 
+pub mod bucket;
 mod error;
 mod http;
 mod keys;

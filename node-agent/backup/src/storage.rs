@@ -3,7 +3,7 @@
 mod bucket;
 mod credential;
 mod directory;
-mod resolver;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,14 +11,15 @@ use std::ops::Range;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use castrum_model::names::ClusterId;
 use futures_util::stream::BoxStream;
 
-use crate::names::cluster_key;
-use crate::{Error, Result, now};
+use crate::{Error, Result};
 
-pub use bucket::{bucket, from_object_store};
+#[cfg(test)]
+pub(crate) use bucket::from_object_store;
+pub use bucket::{bucket, in_bucket};
 pub use directory::directory;
+pub use probe::probe;
 
 /// The most that one read or write holds in memory. Restic aims at files of 16 MiB, and one blob can add 8 MiB.
 pub(crate) const MAX_OBJECT_BYTES: usize = 64 << 20;
@@ -48,6 +49,11 @@ pub trait Storage: Send + Sync {
     /// Like `write`, for any size. Stores nothing if `chunks` yields an error.
     async fn upload(&self, key: &str, chunks: ByteStream<'_>) -> Result<()>;
 
+    /// Like `write`, but with the requests that `upload` makes for a large object.
+    async fn write_multipart(&self, key: &str, bytes: Bytes) -> Result<()> {
+        self.write(key, bytes).await
+    }
+
     /// Succeeds if the object does not exist.
     async fn remove(&self, key: &str) -> Result<()>;
 }
@@ -56,24 +62,6 @@ impl fmt::Debug for dyn Storage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.location())
     }
-}
-
-/// Checks that an object can be written, read, listed and deleted. A new cluster has no ID yet.
-pub async fn probe(storage: &dyn Storage, cluster: Option<&ClusterId>) -> Result<()> {
-    let directory = cluster_key(cluster.unwrap_or(&ClusterId::from_bytes([0; 6])), "probes");
-    let name = format!("{}-{}", now().0, std::process::id());
-    let key = format!("{directory}/{name}");
-    let content = Bytes::from(name.clone());
-
-    storage.write(&key, content.clone()).await?;
-    let read = storage.read(&key, None).await;
-    let listed = storage.list(&directory).await;
-    storage.remove(&key).await?;
-
-    if read? != Some(content) || !listed?.contains_key(&name) {
-        return Err(Error::storage(storage.location(), "it does not return an object that was just written"));
-    }
-    Ok(())
 }
 
 pub(crate) fn is_key(text: &str) -> bool {

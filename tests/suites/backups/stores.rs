@@ -38,6 +38,41 @@ fn s3_keeps_the_contract() {
 }
 
 #[test]
+fn store_that_checks_the_region_keeps_the_contract() {
+    let (_moto, bucket) = store_with("do=region&method=*");
+    // The response to this first request has no body that could name the region.
+    assert_eq!(block_on(bucket.size("a/absent")).expect("an answer"), None);
+    block_on(assert_contract(&*bucket));
+}
+
+#[test]
+fn bucket_with_object_lock_keeps_the_contract() {
+    let (_moto, bucket) = store_with("do=object_lock");
+    block_on(assert_contract(&*bucket));
+}
+
+#[test]
+fn probe_names_the_operation_and_the_stores_error() {
+    let (moto, bucket) = store_with("do=no_multipart&method=POST");
+    let cause = "cannot make a multipart upload: the store does not support this request \
+                 (HTTP 501, NotImplemented: Multipart uploads are disabled)";
+    assert_probe_fails(&*bucket, cause);
+    assert_eq!(moto.dump(), BTreeMap::new());
+
+    moto.control("clear");
+    moto.control("rule?do=deny&part=probes/&skip=1");
+    assert_probe_fails(&*bucket, "cannot replace an object: permission denied (HTTP 403, AccessDenied: ");
+}
+
+/// An emulator with one rule for all requests, and its bucket without a `region`.
+fn store_with(rule: &str) -> (S3Emulator, Arc<dyn Storage>) {
+    let moto = S3Emulator::start();
+    moto.control(&format!("rule?part=/&times=0&{rule}"));
+    let endpoint = format!("http://127.0.0.1:{}", moto.port);
+    (moto, open("s3://clusters/shop", &endpoint, &format!("{KEY_ID}:{SECRET}")))
+}
+
+#[test]
 fn azure_keeps_the_contract_with_a_key_and_a_sas_token() {
     let azurite = Azurite::start();
     let endpoint = format!("{}/{ACCOUNT}", azurite.endpoint);
@@ -46,7 +81,10 @@ fn azure_keeps_the_contract_with_a_key_and_a_sas_token() {
     block_on(assert_contract(&*container("az://clusters", KEY)));
     block_on(assert_contract(&*container("az://clusters/with/token", &sas_token("rwdl"))));
 
-    assert_probe_fails(&*container("az://clusters", &sas_token("rwl")), "permission denied");
+    assert_probe_fails(
+        &*container("az://clusters", &sas_token("rwl")),
+        "cannot delete an object: permission denied",
+    );
     assert_probe_fails(&*container("az://clusters", &STANDARD.encode("wrong")), REJECTED);
     assert_probe_fails(&*container("az://nowhere", KEY), NO_BUCKET);
 }
@@ -55,7 +93,6 @@ fn azure_keeps_the_contract_with_a_key_and_a_sas_token() {
 #[test]
 fn google_client_keeps_the_contract() {
     let moto = S3Emulator::start();
-    // A name also tests the resolver.
     let endpoint = format!("http://localhost:{}", moto.port);
     let generated = Command::new("openssl").args(["genrsa", "2048"]).output().expect("`openssl` starts");
     let pem = String::from_utf8(generated.stdout).expect("PEM");
@@ -111,7 +148,7 @@ async fn assert_contract(bucket: &dyn Storage) {
 #[track_caller]
 fn assert_probe_fails(bucket: &dyn Storage, cause: &str) {
     let error = block_on(storage::probe(bucket, None)).expect_err(cause);
-    assert!(error.to_string().ends_with(cause), "{error}");
+    assert!(error.to_string().contains(cause), "{error}");
 }
 
 /// A token for the container, as in <https://learn.microsoft.com/rest/api/storageservices/create-service-sas>.

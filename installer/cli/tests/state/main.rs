@@ -5,6 +5,7 @@ mod administrators;
 mod azure;
 mod azurite;
 mod s3;
+mod stores;
 mod team;
 mod watch;
 

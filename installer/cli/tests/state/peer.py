@@ -9,6 +9,8 @@ Tests inject faults through paths under `/-/`:
       lose      execute the request, and return 500
       fail      return 503
       unconditional  ignore the request's preconditions
+      and the actions in `REFUSALS`, which imitate other stores
+    The method `*` matches all.
     With &new=FIELD, a request matches only if that JSON field has a value that no earlier request had.
   open     release all blocked requests
   waiting  return the number of blocked requests
@@ -16,6 +18,8 @@ Tests inject faults through paths under `/-/`:
   dump     return all stored objects
 """
 
+import base64
+import hashlib
 import io
 import json
 import sys
@@ -30,6 +34,70 @@ from werkzeug.test import Client
 from werkzeug.wsgi import get_input_stream
 
 BUCKET = "clusters"
+
+
+def error(status, code, message, more=""):
+    return status, f"<Error><Code>{code}</Code><Message>{message}</Message>{more}</Error>"
+
+
+PRECONDITION_FAILED = error("412 Precondition Failed", "PreconditionFailed", "")
+
+
+def credential_scope(environ):
+    """The key's ID, the date, the region and the service."""
+    return environ["HTTP_AUTHORIZATION"].split("Credential=")[1].split("/")
+
+
+def bare_etags(environ, _body):
+    """Ceph compares the header, quotes included, with the bare ETag."""
+    if etag := environ.get("HTTP_IF_MATCH"):
+        environ["HTTP_IF_MATCH"] = f'"{etag}"'
+        if '"' in etag:
+            return PRECONDITION_FAILED
+    return None
+
+
+def ignore_bare_etags(environ, _body):
+    if '"' not in environ.get("HTTP_IF_MATCH", '"'):
+        del environ["HTTP_IF_MATCH"]
+
+
+def refuse_etags(environ, _body):
+    return PRECONDITION_FAILED if "HTTP_IF_MATCH" in environ else None
+
+
+def no_conditions(environ, _body):
+    refusal = error("501 Not Implemented", "NotImplemented", "A header implies functionality that is not implemented")
+    return refusal if "HTTP_IF_MATCH" in environ or "HTTP_IF_NONE_MATCH" in environ else None
+
+
+def no_multipart(environ, _body):
+    refusal = error("501 Not Implemented", "NotImplemented", "Multipart uploads are disabled")
+    return refusal if environ["QUERY_STRING"].startswith("uploads") else None
+
+
+def region(environ, _body):
+    signed = credential_scope(environ)[2]
+    message = f"the region '{signed}' is wrong; expecting 'fr-par'"
+    refusal = error("400 Bad Request", "AuthorizationHeaderMalformed", message, "<Region>fr-par</Region>")
+    return None if signed == "fr-par" else refusal
+
+
+def object_lock(environ, body):
+    checksum = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+    refusal = error("400 Bad Request", "InvalidRequest", "Content-MD5 is required with Object Lock parameters")
+    return None if environ.get("HTTP_CONTENT_MD5") == checksum else refusal
+
+
+def deny(environ, _body):
+    return error("403 Forbidden", "AccessDenied", f"The key {credential_scope(environ)[0]} may not do that")
+
+
+# Each returns a status and an error document, or `None` to let the request pass.
+REFUSALS = {
+    action.__name__: action
+    for action in [bare_etags, ignore_bare_etags, refuse_etags, no_conditions, no_multipart, region, object_lock, deny]
+}
 
 
 class Proxy:
@@ -48,6 +116,10 @@ class Proxy:
         request_body = get_input_stream(environ).read()
         environ["wsgi.input"] = io.BytesIO(request_body)
         action = self.match(environ["REQUEST_METHOD"], path, request_body)
+        if action in REFUSALS and (refusal := REFUSALS[action](environ, request_body)):
+            status, document = refusal
+            start_response(status, [("Content-Length", str(len(document)))])
+            return [] if environ["REQUEST_METHOD"] == "HEAD" else [document.encode()]
         if action == "fail":
             start_response("503 Slow Down", [("Content-Length", "0")])
             return []
@@ -76,7 +148,7 @@ class Proxy:
 
     def match(self, method, path, request_body):
         for rule in self.rules:
-            if method != rule["method"] or rule["part"] not in path:
+            if rule["method"] not in (method, "*") or rule["part"] not in path:
                 continue
             if rule["new"]:
                 value = json.loads(request_body).get(rule["new"])

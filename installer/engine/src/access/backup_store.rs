@@ -115,9 +115,7 @@ pub(crate) fn project_storage(context: &Context) -> Result<Arc<dyn Storage>, Err
         return Ok(storage::directory(&context.project.backup_dir()));
     };
 
-    let client = Bucket::client_for_backups(state).map_err(StateError::from)?;
-    let prefix = format!("{}/backups", state.prefix);
-    Ok(storage::from_object_store(client, prefix.trim_start_matches('/'), format!("{state}/backups")))
+    Ok(Bucket::backup_storage(state).map_err(StateError::from)?)
 }
 
 /// Names one of a cluster's files in messages.

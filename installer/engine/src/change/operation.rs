@@ -267,8 +267,10 @@ fn lease_error(error: &AcquireLeaseError, project: &Project) -> Error {
             lease.id,
             project.blueprint_path().display()
         )),
-        AcquireLeaseError::NoConditionalWrites(_) => Error::from_error(ErrorClass::Preflight, error)
-            .hint("use an object store that supports conditional writes (`If-Match` and `If-None-Match`), such as S3"),
+        AcquireLeaseError::Probe(cause) => {
+            let class = if cause.is_temporary() { ErrorClass::Other } else { ErrorClass::Preflight };
+            Error::from_error(class, error).hint(cause.hint())
+        }
         AcquireLeaseError::Backend(cause) => Error::from_error(ErrorClass::Other, error).hint(cause.hint()),
     }
 }

@@ -36,10 +36,11 @@ pub enum BackendError {
         backend: String,
         /// A short description that contains no secrets.
         cause: String,
+        fix: Option<&'static str>,
     },
-    /// The credentials are insufficient, or the bucket does not exist.
+    /// The same request would fail again, for example for lack of permission.
     #[error("cannot access the state backend `{backend}`: {cause}")]
-    Refused { backend: String, cause: String },
+    Refused { backend: String, cause: String, fix: Option<&'static str> },
     /// An object is missing or has unexpected content.
     #[error("`{name}` in `{backend}` cannot be used: {cause}")]
     Corrupt { backend: String, name: String, cause: String },
@@ -49,6 +50,7 @@ impl BackendError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Conflict { .. } => "run the command again",
+            Self::Unreachable { fix: Some(fix), .. } | Self::Refused { fix: Some(fix), .. } => fix,
             Self::Unreachable { .. } => {
                 "check `state.endpoint`, `state.region` and the network; Castrum does not change a cluster \
                  without access to its state"

@@ -1,74 +1,63 @@
 //! A state backend in an object store: S3 and compatible stores, Google Cloud Storage, or Azure Blob Storage.
 //!
 //! Credentials come from the cloud's provider or from the environment, and never from a blueprint.
-//!
-//! Errors from the library may contain signed URLs and server responses, so they are never printed. Each is
-//! mapped to a fixed description.
 
 use std::error::Error as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use castrum_backup::bucket::{BucketBuilder, BucketError, BucketErrorKind, Limits, Location};
+use castrum_backup::storage::{self, Storage};
 use castrum_config::blueprint::{ObjectStoreKind, StateBackendConfig};
 use castrum_provider::Failure;
 use futures_util::TryStreamExt as _;
-use object_store::aws::{AmazonS3Builder, S3ConditionalPut};
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{HttpError, HttpErrorKind};
-use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
-use object_store::{
-    BackoffConfig, Certificate, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions,
-    RetryConfig,
-};
+use object_store::{Certificate, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, PutResult};
 
 use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
 use super::credentials;
 use crate::text::chain;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);
+/// Requests fail fast, because lease renewal has a deadline and does its own retries.
+const LIMITS: Limits = Limits {
+    connect: REQUEST_TIMEOUT,
+    silence: REQUEST_TIMEOUT,
+    attempt: REQUEST_TIMEOUT,
+    retries: 2,
+    max_backoff: Duration::from_millis(400),
+    retry_for: REQUEST_TIMEOUT,
+};
 
 /// A state backend that keeps its objects under one prefix of an object store bucket.
 pub struct Bucket {
     name: String,
     prefix: Path,
     store: Arc<dyn ObjectStore>,
+    /// Whether the store compares `If-Match` with the entity tag without its quotes, as many releases of Ceph do.
+    wants_bare_etags: AtomicBool,
 }
 
 impl Bucket {
     /// Configures the blueprint's bucket with credentials from the environment. Sends no request.
     pub fn open(state: &StateBackendConfig) -> Result<Self, BackendError> {
-        // Fail fast, because lease renewal has a deadline and does its own retries.
-        Self::with_limits(state, REQUEST_TIMEOUT, 2)
+        let builder = builder(state, state.to_string())?;
+        let store = builder.build(&LIMITS).map_err(|error| misconfigured(state, &error))?;
+        Ok(Self::from_store(store, state.to_string(), builder.location().prefix()))
     }
 
-    /// A client for the whole bucket, with time limits for objects of many megabytes.
-    pub fn client_for_backups(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, BackendError> {
-        Ok(Self::with_limits(state, TRANSFER_TIMEOUT, 10)?.store)
-    }
-
-    fn with_limits(
-        state: &StateBackendConfig,
-        timeout: Duration,
-        max_retries: usize,
-    ) -> Result<Self, BackendError> {
-        castrum_tls::install_provider();
-        let name = state.to_string();
-        let refused = |cause| BackendError::Refused { backend: name.clone(), cause };
-        let authorities = extra_authorities(state.store)
-            .map_err(|error| refused(format!("cannot use the file in `AWS_CA_BUNDLE`: {error}")))?;
-        let store = build(state, authorities, timeout, max_retries).map_err(|error| {
-            refused(format!("the environment does not configure it correctly ({})", describe_error(&error)))
-        })?;
-        Ok(Self::from_store(store, name, &state.prefix))
+    /// Configures the backup store beside the state. Sends no request.
+    pub fn backup_storage(state: &StateBackendConfig) -> Result<Arc<dyn Storage>, BackendError> {
+        let builder = builder(state, format!("{state}/backups"))?;
+        storage::in_bucket(&builder).map_err(|error| misconfigured(state, &error))
     }
 
     /// Uses `prefix` in `store`. `name` identifies the backend in messages.
-    pub fn from_store(store: Arc<dyn ObjectStore>, name: String, prefix: &str) -> Self {
-        Self { name, prefix: Path::from(prefix), store }
+    pub fn from_store(store: Arc<dyn ObjectStore>, name: String, prefix: Path) -> Self {
+        Self { name, prefix, store, wants_bare_etags: AtomicBool::new(false) }
     }
 
     fn path(&self, name: &str) -> Path {
@@ -78,7 +67,7 @@ impl Bucket {
     /// The result of a request for the object `name`, or `None` if the object does not exist.
     fn if_present<T>(&self, name: &str, result: Result<T, Error>) -> Result<Option<T>, BackendError> {
         match result {
-            Err(error) if is_absent(&error) => Ok(None),
+            Err(error) if BucketError::from(&error).kind == BucketErrorKind::Absent => Ok(None),
             result => result.map(Some).map_err(|error| self.failed(name, &error)),
         }
     }
@@ -89,25 +78,43 @@ impl Bucket {
         if let Some(Failure { class, message, hint, .. }) = causes.find_map(|cause| cause.downcast_ref()) {
             let cause = hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message} ({hint})"));
             return if class.is_retryable() {
-                BackendError::Unreachable { backend, cause }
+                BackendError::Unreachable { backend, cause, fix: None }
             } else {
-                BackendError::Refused { backend, cause }
+                BackendError::Refused { backend, cause, fix: None }
             };
         }
-        if chain(error).contains("ExpiredToken") {
-            let cause = "the session has expired; log in again".to_owned();
-            return BackendError::Refused { backend, cause };
+
+        let BucketError { kind, cause, fix } = BucketError::from(error);
+        match kind {
+            BucketErrorKind::Conflict => BackendError::Conflict { name: name.to_owned() },
+            BucketErrorKind::Absent | BucketErrorKind::Refused => {
+                BackendError::Refused { backend, cause, fix }
+            }
+            BucketErrorKind::Unreachable => BackendError::Unreachable { backend, cause, fix },
+        }
+    }
+
+    /// Replaces an object that still has `version`.
+    ///
+    /// A store gets bare entity tags only after it has refused the current one in quotes. Another store might ignore a
+    /// condition without quotes, and write anyway.
+    async fn update(&self, path: &Path, bytes: Bytes, version: ObjectVersion) -> Result<PutResult, Error> {
+        let put = |version| self.store.put_opts(path, bytes.clone().into(), PutMode::Update(version).into());
+        let bare_etag = version.e_tag.as_ref().map(|e_tag| e_tag.trim_matches('"').to_owned());
+        let bare = ObjectVersion { e_tag: bare_etag, ..version.clone() };
+        if self.wants_bare_etags.load(Ordering::Relaxed) {
+            return put(bare).await;
         }
 
-        match error {
-            Error::AlreadyExists { .. } | Error::Precondition { .. } | Error::NotModified { .. } => {
-                BackendError::Conflict { name: name.to_owned() }
-            }
-            Error::PermissionDenied { .. } | Error::Unauthenticated { .. } | Error::NotFound { .. } => {
-                BackendError::Refused { backend, cause: describe_error(error).to_owned() }
-            }
-            _ => BackendError::Unreachable { backend, cause: describe_error(error).to_owned() },
+        let quoted = put(version.clone()).await;
+        let is_refused = matches!(quoted, Err(Error::Precondition { .. }));
+        if !is_refused || !self.store.head(path).await.is_ok_and(|stored| stored.e_tag == version.e_tag) {
+            return quoted;
         }
+
+        let written = put(bare).await?;
+        self.wants_bare_etags.store(true, Ordering::Relaxed);
+        Ok(written)
     }
 }
 
@@ -132,11 +139,11 @@ impl StateBackend for Bucket {
         bytes: Bytes,
         when: WriteCondition,
     ) -> Result<ObjectVersion, BackendError> {
-        let mode = match when {
-            WriteCondition::Absent => PutMode::Create,
-            WriteCondition::Matches(version) => PutMode::Update(version),
+        let path = self.path(name);
+        let put = match when {
+            WriteCondition::Absent => self.store.put_opts(&path, bytes.into(), PutMode::Create.into()).await,
+            WriteCondition::Matches(version) => self.update(&path, bytes, version).await,
         };
-        let put = self.store.put_opts(&self.path(name), bytes.into(), PutOptions::from(mode)).await;
         put.map(ObjectVersion::from).map_err(|error| self.failed(name, &error))
     }
 
@@ -169,111 +176,26 @@ fn extra_authorities(store: ObjectStoreKind) -> std::io::Result<Vec<Certificate>
     }
 }
 
-fn build(
-    state: &StateBackendConfig,
-    authorities: Vec<Certificate>,
-    timeout: Duration,
-    max_retries: usize,
-) -> Result<Arc<dyn ObjectStore>, Error> {
-    let is_http = state.endpoint.as_deref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-    let client = authorities
-        .into_iter()
-        .fold(ClientOptions::new(), ClientOptions::with_root_certificate)
-        .with_allow_http(is_http)
-        .with_connect_timeout(REQUEST_TIMEOUT)
-        .with_timeout(timeout);
+/// `url` is a prefix in the bucket of the state.
+fn builder(state: &StateBackendConfig, url: String) -> Result<BucketBuilder, BackendError> {
+    let authorities = extra_authorities(state.store).map_err(|error| BackendError::Refused {
+        backend: state.to_string(),
+        cause: format!("cannot use the file in `AWS_CA_BUNDLE`: {error}"),
+        fix: Some("let the variable name a PEM file, or unset it"),
+    })?;
+    let tls = authorities.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate);
 
-    let backoff = BackoffConfig {
-        init_backoff: Duration::from_millis(100),
-        max_backoff: Duration::from_secs(1),
-        base: 2.,
-    };
-    let retry = RetryConfig { backoff, max_retries, retry_timeout: timeout };
-
-    Ok(match state.store {
-        ObjectStoreKind::S3 => {
-            let mut s3 = AmazonS3Builder::from_env().with_bucket_name(&state.bucket);
-            if let Some(credentials) = credentials::aws() {
-                s3 = s3.with_credentials(credentials);
-            }
-            if let Some(endpoint) = &state.endpoint {
-                s3 = s3.with_endpoint(endpoint);
-            }
-            if let Some(region) = &state.region {
-                s3 = s3.with_region(region);
-            }
-            // Not every compatible store can delete in bulk.
-            let s3 = s3.with_conditional_put(S3ConditionalPut::ETagMatch).with_disable_bulk_delete(true);
-            Arc::new(s3.with_client_options(client).with_retry(retry).build()?)
-        }
-        ObjectStoreKind::Gcs => {
-            let mut gcs = GoogleCloudStorageBuilder::from_env().with_bucket_name(&state.bucket);
-            if let Some(credentials) = credentials::gcp() {
-                gcs = gcs.with_credentials(credentials);
-            }
-            if let Some(endpoint) = &state.endpoint {
-                gcs = gcs.with_config(GoogleConfigKey::BaseUrl, endpoint);
-            }
-            // Bulk deletion uses the JSON API, and every other request the XML API.
-            let gcs = gcs.with_disable_bulk_delete(true);
-            Arc::new(gcs.with_client_options(client).with_retry(retry).build()?)
-        }
-        ObjectStoreKind::Azure => {
-            let mut azure = MicrosoftAzureBuilder::from_env().with_container_name(&state.bucket);
-            if let Some(credentials) = credentials::azure() {
-                azure = azure.with_credentials(credentials);
-            }
-            if let Some(endpoint) = &state.endpoint {
-                azure = azure.with_endpoint(endpoint.clone());
-            }
-            Arc::new(azure.with_client_options(client).with_retry(retry).build()?)
-        }
-    })
+    let location = Location { url, endpoint: state.endpoint.clone(), region: state.region.clone() };
+    Ok(BucketBuilder::new(location, credentials::for_store(state.store), tls))
 }
 
-/// Whether the error means a missing object rather than a missing bucket.
-fn is_absent(error: &Error) -> bool {
-    let message = chain(error);
-    let bucket = ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"];
-    matches!(error, Error::NotFound { .. }) && !bucket.iter().any(|text| message.contains(text))
-}
-
-/// Maps an error to a fixed description that is safe to print.
-fn describe_error(error: &Error) -> &'static str {
-    match error {
-        Error::NotFound { .. } => return "the bucket does not exist",
-        Error::PermissionDenied { .. } => return "permission denied",
-        Error::Unauthenticated { .. } => return "the credentials were rejected",
-        Error::NotImplemented { .. } | Error::NotSupported { .. } => {
-            return "the store does not support conditional writes";
-        }
-        _ => {}
+/// The library's text may contain a credential, so it is only matched.
+fn misconfigured(state: &StateBackendConfig, error: &Error) -> BackendError {
+    let problem =
+        if chain(error).contains("Missing") { "lacks a required setting" } else { "has an invalid setting" };
+    BackendError::Refused {
+        backend: state.to_string(),
+        cause: format!("the environment {problem}"),
+        fix: Some("provide credentials as in docs/guides/teams.md"),
     }
-
-    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-    if let Some(http) = causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
-        return match http.kind() {
-            _ if chain(error).contains("UnknownIssuer") => {
-                "its certificate is not trusted; name the CA in `SSL_CERT_FILE`"
-            }
-            HttpErrorKind::Connect => "connection failed",
-            HttpErrorKind::Timeout => "the request timed out",
-            HttpErrorKind::Request | HttpErrorKind::Interrupted => "the connection was lost",
-            _ => "unexpected response",
-        };
-    }
-
-    // This text may contain secrets, so it is only matched and never printed.
-    let text = chain(error);
-    let known = [
-        ("status code: 5", "server error"),
-        ("status code: 429", "too many requests"),
-        ("status code: 403", "permission denied"),
-        ("status code: 401", "the credentials were rejected"),
-        ("status code: 400", "bad request; check that `state.url` names the right kind of store"),
-        ("redirect", "the bucket is in another region"),
-        ("169.254.169.254", "no credentials were found in the environment"),
-        ("Missing", "a required setting is missing from the environment"),
-    ];
-    known.iter().find(|(part, _)| text.contains(part)).map_or("unexpected response", |(_, cause)| cause)
 }

@@ -5,30 +5,59 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use castrum_backup::bucket::Credentials;
+use castrum_config::blueprint::ObjectStoreKind;
 use castrum_provider::{Executable, StorageCredentials, search_dirs};
 use object_store::CredentialProvider;
-use object_store::aws::{AwsCredential, AwsCredentialProvider};
-use object_store::azure::{AzureCredential, AzureCredentialProvider};
-use object_store::gcp::{GcpCredential, GcpCredentialProvider};
+use object_store::aws::{AmazonS3Builder, AwsCredential, AwsCredentialProvider, S3ConditionalPut};
+use object_store::azure::{AzureCredential, AzureCredentialProvider, MicrosoftAzureBuilder};
+use object_store::gcp::{GcpCredential, GcpCredentialProvider, GoogleCloudStorageBuilder};
 use tokio::sync::Mutex;
 
 /// The lifetime of credentials that state none. The clouds' caches hand out no token with less time left.
 const ASSUMED_LIFETIME: Duration = Duration::from_mins(3);
 
-pub(super) fn aws() -> Option<AwsCredentialProvider> {
+/// The credentials of the cloud's provider, or else those in the environment.
+pub(super) fn for_store(store: ObjectStoreKind) -> Credentials {
+    match store {
+        ObjectStoreKind::S3 => {
+            let mut s3 = AmazonS3Builder::from_env().with_conditional_put(S3ConditionalPut::ETagMatch);
+            if let Some(credentials) = aws() {
+                s3 = s3.with_credentials(credentials);
+            }
+            Credentials::S3(Box::new(s3))
+        }
+        ObjectStoreKind::Gcs => {
+            let mut gcs = GoogleCloudStorageBuilder::from_env();
+            if let Some(credentials) = gcp() {
+                gcs = gcs.with_credentials(credentials);
+            }
+            Credentials::Gcs(Box::new(gcs))
+        }
+        ObjectStoreKind::Azure => {
+            let mut blobs = MicrosoftAzureBuilder::from_env();
+            if let Some(credentials) = azure() {
+                blobs = blobs.with_credentials(credentials);
+            }
+            Credentials::Azure(Box::new(blobs))
+        }
+    }
+}
+
+fn aws() -> Option<AwsCredentialProvider> {
     from_provider("aws", &["AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"], |found| {
         let (key_id, secret_key) = found.access_key.unwrap_or_default();
         AwsCredential { key_id, secret_key, token: found.token }
     })
 }
 
-pub(super) fn gcp() -> Option<GcpCredentialProvider> {
+fn gcp() -> Option<GcpCredentialProvider> {
     from_provider("gcp", &["GOOGLE_SERVICE_ACCOUNT"], |found| GcpCredential {
         bearer: found.token.unwrap_or_default(),
     })
 }
 
-pub(super) fn azure() -> Option<AzureCredentialProvider> {
+fn azure() -> Option<AzureCredentialProvider> {
     let overrides = [
         "AZURE_STORAGE_ACCESS_KEY",
         "AZURE_STORAGE_ACCOUNT_KEY",

@@ -16,13 +16,12 @@ use super::lease::{
     LEASE_FORMAT, Lease, LeaseEnd, LeaseRecord, LeaseTerm, LeaseVerdict, LeaseWatcher, StateFile,
 };
 use super::lease_guard::{LeaseGuard, LeaseLost, monotonic_now};
+use super::probe::ProbeError;
 use crate::clock::SystemClock;
 use crate::text::{clean, utc};
 
 /// The name of the lease object, which points to all other state.
 pub const LEASE_OBJECT: &str = "lease.json";
-/// The object used to test that the backend enforces conditional writes.
-const PROBE: &str = "probe";
 /// The interval between renewal checks, and between retries of a failed write.
 const TICK: Duration = Duration::from_millis(200);
 
@@ -37,8 +36,8 @@ pub enum RenewerRequest {
 pub enum AcquireLeaseError {
     #[error("another command is changing this cluster: {}", describe_lease(.0))]
     Held(Box<Lease>),
-    #[error("`{0}` ignores conditional writes, so it cannot prevent concurrent commands")]
-    NoConditionalWrites(String),
+    #[error(transparent)]
+    Probe(#[from] ProbeError),
     #[error(transparent)]
     Backend(#[from] BackendError),
 }
@@ -114,25 +113,6 @@ async fn write(
     }
 }
 
-/// Checks that the backend rejects writes whose precondition fails.
-async fn probe(backend: &dyn StateBackend) -> Result<(), AcquireLeaseError> {
-    let is_conflict = |written: Result<ObjectVersion, BackendError>| match written {
-        Ok(_) => Ok(false),
-        Err(BackendError::Conflict { .. }) => Ok(true),
-        Err(error) => Err(error),
-    };
-    let unsupported = || AcquireLeaseError::NoConditionalWrites(backend.name());
-    let create = || backend.write(PROBE, Bytes::from_static(b"castrum\n"), WriteCondition::Absent);
-    // The first write succeeds if the object does not exist yet.
-    if !is_conflict(create().await)? && !is_conflict(create().await)? {
-        return Err(unsupported());
-    }
-    let e_tag = Some("\"00000000000000000000000000000000\"".into());
-    let wrong_version = WriteCondition::Matches(ObjectVersion { e_tag, version: Some("1".into()) });
-    let overwrite = backend.write(PROBE, Bytes::from_static(b"unconditional\n"), wrong_version).await;
-    if is_conflict(overwrite)? { Ok(()) } else { Err(unsupported()) }
-}
-
 /// Acquires the lease: at once if it is free, or after its full duration if the holder does not renew it.
 /// Fails as soon as the holder renews it. Calls `wait` once before waiting.
 pub async fn acquire(
@@ -140,8 +120,6 @@ pub async fn acquire(
     lease: impl Fn(u64) -> Lease,
     wait: &(dyn Fn(&Lease) + Sync),
 ) -> Result<LeaseRenewer, AcquireLeaseError> {
-    probe(&*backend).await?;
-
     let mut watch = LeaseWatcher::default();
     let mut notified = false;
     loop {

@@ -15,6 +15,7 @@ mod lease;
 mod lease_guard;
 mod lease_renewal;
 mod lock_file;
+mod probe;
 mod record;
 mod remote;
 mod remote_journal;
@@ -45,6 +46,7 @@ pub use lease::Lease;
 pub(crate) use lease::StateFile;
 pub use lease_guard::{LeaseGuard, LeaseLost};
 pub use lease_renewal::{AcquireLeaseError, describe_lease};
+pub use probe::ProbeError;
 pub use remote::{RemoteState, login_name, user_at_host};
 
 /// An error from reading or writing a project's state.

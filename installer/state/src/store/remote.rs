@@ -7,7 +7,7 @@
 //! inputs/DIGEST        the encrypted inputs of the last `apply`
 //! journal/TOKEN-RUN/   the events of a run, in chunks
 //! backups/             a backup store, which needs no lease
-//! probe                used to test conditional writes
+//! probes/              objects of the bucket test, while it runs
 //! ```
 //!
 //! Network I/O runs on its own thread in real time, because a lease must not follow the virtual time of a
@@ -29,6 +29,7 @@ use super::backend::{BackendError, StateBackend, WriteCondition};
 use super::lease::{Lease, LeaseRecord, StateFile};
 use super::lease_guard::{LeaseGuard, LeaseLost};
 use super::lease_renewal::{self, AcquireLeaseError, RenewerRequest};
+use super::probe::probe;
 use super::remote_journal::{self, JournalChunks, JournalMessage, RemoteJournal};
 use super::{LockHolder, StateError, random_bytes};
 use crate::clock::SystemClock;
@@ -90,6 +91,8 @@ impl RemoteState {
     ) -> Result<(), AcquireLeaseError> {
         let who = user_at_host();
         let suffix = random_suffix();
+        self.block(probe(&*self.backend, &format!("{}-{suffix}", holder.run)))?;
+
         let lease = |token| {
             let now = SystemClock.now();
             Lease {

@@ -24,14 +24,17 @@ impl FlakyBackend {
     fn new(store: &Arc<InMemory>) -> Arc<Self> {
         let store = Arc::clone(store);
         Arc::new(Self {
-            inner: Bucket::from_store(store, "mem://state".into(), "a/b"),
+            inner: Bucket::from_store(store, "mem://state".into(), "a/b".into()),
             disconnected: AtomicBool::new(false),
         })
     }
 
     fn check_connection(&self) -> Result<(), BackendError> {
-        let error =
-            BackendError::Unreachable { backend: self.inner.name(), cause: "disconnected".to_owned() };
+        let error = BackendError::Unreachable {
+            backend: self.inner.name(),
+            cause: "disconnected".to_owned(),
+            fix: None,
+        };
         if self.disconnected.load(Ordering::Relaxed) { Err(error) } else { Ok(()) }
     }
 }

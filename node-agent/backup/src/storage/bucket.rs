@@ -1,6 +1,4 @@
 //! A storage in S3 or a compatible store, Google Cloud Storage, or Azure Blob Storage.
-//!
-//! Errors from the library may contain signed URLs and server responses, so each is mapped to a fixed description.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,16 +8,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use castrum_model::backup::BackupSettings;
-use futures_util::StreamExt as _;
-use object_store::client::{HttpError, HttpErrorKind};
-use object_store::gcp::GoogleCloudStorageBuilder;
+use futures_util::{StreamExt as _, stream};
 use object_store::path::Path;
-use object_store::{
-    BackoffConfig, ClientOptions, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt as _, RetryConfig,
-};
+use object_store::{ClientOptions, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt as _};
 
-use super::resolver::Getent;
 use super::{ByteStream, MAX_OBJECT_BYTES, Storage, check_key, credential, is_key};
+use crate::bucket::{
+    BucketBuilder, BucketError, BucketErrorKind, Credentials, Limits, Location, is_transport_error,
+};
 use crate::{Error, Result};
 
 /// How long the bucket may stay silent before a request is repeated.
@@ -32,16 +28,52 @@ const PART_BYTES: usize = 8 << 20;
 
 /// Configures the bucket of the blueprint's `backup` section. Sends no request.
 pub fn bucket(settings: &BackupSettings, credential: &str) -> Result<Arc<dyn Storage>> {
+    let secret = credential.trim();
+    let (credentials, expected) = match settings.to.split_once("://") {
+        Some(("s3", _)) => (credential::s3(secret).map(Box::new).map(Credentials::S3), credential::S3_FORMAT),
+        Some(("gs", _)) => {
+            (Some(Credentials::Gcs(Box::new(credential::gcs(secret)))), credential::GCS_FORMAT)
+        }
+        Some(("az", _)) => {
+            (credential::azure(secret).map(Box::new).map(Credentials::Azure), credential::AZURE_FORMAT)
+        }
+        _ => return Err(Error::storage(&settings.to, "the URL must begin with `s3://`, `gs://` or `az://`")),
+    };
+    let invalid = || Error::Credential { location: settings.to.clone(), expected };
+
+    let location = Location {
+        url: settings.to.clone(),
+        endpoint: settings.endpoint.clone(),
+        region: settings.region.clone(),
+    };
+    let tls = ClientOptions::new().with_no_system_certificates(location.is_http());
+    let builder = BucketBuilder::new(location, credentials.ok_or_else(invalid)?, tls);
+
+    in_bucket(&builder).map_err(|error| match error {
+        object_store::Error::Generic { store: "HTTP client", .. } => Error::storage(
+            &settings.to,
+            "failed to load the system's CAs; install the package `ca-certificates`",
+        ),
+        _ => invalid(),
+    })
+}
+
+/// Uses the prefix in the builder's URL. Sends no request.
+pub fn in_bucket(builder: &BucketBuilder) -> object_store::Result<Arc<dyn Storage>> {
     Ok(Arc::new(Bucket {
-        client: client(settings, credential.trim(), RESPONSE_TIMEOUT)?,
-        upload_client: client(settings, credential.trim(), UPLOAD_TIMEOUT)?,
-        prefix: Path::from(split_url(&settings.to).2),
-        location: settings.to.clone(),
+        client: builder.build(&limits(RESPONSE_TIMEOUT))?,
+        upload_client: builder.build(&limits(UPLOAD_TIMEOUT))?,
+        prefix: builder.location().prefix(),
+        location: builder.location().url.clone(),
     }))
 }
 
-/// Uses `prefix` in `store`, whose timeouts must suit objects of many megabytes.
-pub fn from_object_store(store: Arc<dyn ObjectStore>, prefix: &str, location: String) -> Arc<dyn Storage> {
+#[cfg(test)]
+pub(crate) fn from_object_store(
+    store: Arc<dyn ObjectStore>,
+    prefix: &str,
+    location: String,
+) -> Arc<dyn Storage> {
     Arc::new(Bucket {
         client: Arc::clone(&store),
         upload_client: store,
@@ -50,78 +82,15 @@ pub fn from_object_store(store: Arc<dyn ObjectStore>, prefix: &str, location: St
     })
 }
 
-/// Splits `SCHEME://BUCKET/PREFIX`.
-fn split_url(url: &str) -> (&str, &str, &str) {
-    let (scheme, path) = url.split_once("://").unwrap_or_default();
-    let (name, prefix) = path.split_once('/').unwrap_or((path, ""));
-    (scheme, name, prefix)
-}
-
-fn client(settings: &BackupSettings, secret: &str, timeout: Duration) -> Result<Arc<dyn ObjectStore>> {
-    castrum_tls::install_provider();
-    let endpoint = settings.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'));
-    let is_http = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
-    let mut options = ClientOptions::new()
-        .with_allow_http(is_http)
-        .with_no_system_certificates(is_http)
-        .with_connect_timeout(RESPONSE_TIMEOUT)
-        .with_read_timeout(timeout)
-        .with_timeout(Duration::from_mins(10));
-    if cfg!(target_os = "linux") {
-        options = options.with_dns_resolver(Arc::new(Getent));
-    }
-
-    // A stalled request is sent up to three times.
-    let backoff = BackoffConfig {
-        init_backoff: Duration::from_millis(250),
+fn limits(silence: Duration) -> Limits {
+    Limits {
+        connect: RESPONSE_TIMEOUT,
+        silence,
+        attempt: Duration::from_mins(10),
+        retries: 8,
         max_backoff: Duration::from_secs(4),
-        base: 3.,
-    };
-    let retry = RetryConfig { backoff, max_retries: 8, retry_timeout: timeout * 3 };
-
-    let invalid = |expected| Error::Credential { location: settings.to.clone(), expected };
-    let unusable = |error: object_store::Error, expected| match error {
-        object_store::Error::Generic { store: "HTTP client", .. } => Error::storage(
-            &settings.to,
-            "failed to load the system's CAs; install the package `ca-certificates`",
-        ),
-        _ => invalid(expected),
-    };
-
-    match split_url(&settings.to) {
-        ("s3", name, _) => {
-            let mut s3 = credential::s3(secret).ok_or_else(|| invalid(credential::S3_FORMAT))?;
-            if let Some(endpoint) = endpoint {
-                s3 = s3.with_endpoint(endpoint);
-            }
-            if let Some(region) = &settings.region {
-                s3 = s3.with_region(region);
-            }
-            // Not every compatible store can delete in bulk.
-            let s3 = s3.with_bucket_name(name).with_disable_bulk_delete(true);
-            let built = s3.with_client_options(options).with_retry(retry).build();
-            Ok(Arc::new(built.map_err(|error| unusable(error, credential::S3_FORMAT))?))
-        }
-        ("gs", name, _) => {
-            let mut gcs = GoogleCloudStorageBuilder::new().with_service_account_key(secret);
-            if let Some(endpoint) = endpoint {
-                gcs = gcs.with_base_url(endpoint);
-            }
-            // Bulk deletion uses the JSON API, and every other request the XML API.
-            let gcs = gcs.with_bucket_name(name).with_disable_bulk_delete(true);
-            let built = gcs.with_client_options(options).with_retry(retry).build();
-            Ok(Arc::new(built.map_err(|error| unusable(error, credential::GCS_FORMAT))?))
-        }
-        ("az", name, _) => {
-            let mut azure = credential::azure(secret).ok_or_else(|| invalid(credential::AZURE_FORMAT))?;
-            if let Some(endpoint) = endpoint {
-                azure = azure.with_endpoint(endpoint.to_owned());
-            }
-            let built =
-                azure.with_container_name(name).with_client_options(options).with_retry(retry).build();
-            Ok(Arc::new(built.map_err(|error| unusable(error, credential::AZURE_FORMAT))?))
-        }
-        _ => Err(Error::storage(&settings.to, "the URL must begin with `s3://`, `gs://` or `az://`")),
+        // A stalled request is sent up to three times.
+        retry_for: silence * 3,
     }
 }
 
@@ -139,7 +108,10 @@ impl Bucket {
     }
 
     fn checked<T>(&self, result: object_store::Result<T>) -> Result<T> {
-        result.map_err(|error| Error::storage(&self.location, describe(&error)))
+        result.map_err(|error| {
+            let BucketError { cause, fix, .. } = BucketError::from(&error);
+            Error::Storage { location: self.location.clone(), cause, fix }
+        })
     }
 
     fn if_present<T>(&self, result: object_store::Result<T>) -> Result<Option<T>> {
@@ -147,6 +119,16 @@ impl Bucket {
             Err(error) if is_absent(&error) => Ok(None),
             result => self.checked(result).map(Some),
         }
+    }
+
+    async fn multipart_upload(&self, key: &str, first: Bytes, rest: Parts<'_>) -> Result<()> {
+        let path = self.path(key)?;
+        let mut upload = self.checked(self.upload_client.put_multipart(&path).await)?;
+        let sent = self.send_parts(&mut *upload, first, rest).await;
+        if sent.is_err() {
+            let _ = tokio::time::timeout(RESPONSE_TIMEOUT, upload.abort()).await;
+        }
+        sent
     }
 
     async fn send_parts(
@@ -203,7 +185,7 @@ impl Storage for Bucket {
 
         // A bucket refuses a range that begins after the end. The object is then truncated, but the bucket works.
         let is_refused =
-            response.as_ref().is_err_and(|error| !is_absent(error) && transport_error(error).is_none());
+            response.as_ref().is_err_and(|error| !is_absent(error) && !is_transport_error(error));
         if is_refused
             && let Some(range) = range
             && self.size(key).await?.is_some_and(|size| size <= range.start)
@@ -231,13 +213,12 @@ impl Storage for Bucket {
             return self.write(key, first).await;
         }
 
-        let path = self.path(key)?;
-        let mut upload = self.checked(self.upload_client.put_multipart(&path).await)?;
-        let sent = self.send_parts(&mut *upload, first, parts).await;
-        if sent.is_err() {
-            let _ = tokio::time::timeout(RESPONSE_TIMEOUT, upload.abort()).await;
-        }
-        sent
+        self.multipart_upload(key, first, parts).await
+    }
+
+    async fn write_multipart(&self, key: &str, bytes: Bytes) -> Result<()> {
+        let nothing = Parts { chunks: stream::empty().boxed(), buffer: BytesMut::new() };
+        self.multipart_upload(key, bytes, nothing).await
     }
 
     async fn remove(&self, key: &str) -> Result<()> {
@@ -269,66 +250,8 @@ impl Parts<'_> {
     }
 }
 
-fn causes(error: &object_store::Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    let first: &(dyn std::error::Error + 'static) = error;
-    std::iter::successors(Some(first), |&cause| cause.source())
-}
-
-fn mentions(error: &object_store::Error, text: &str) -> bool {
-    causes(error).any(|cause| cause.to_string().contains(text))
-}
-
-fn transport_error(error: &object_store::Error) -> Option<HttpErrorKind> {
-    causes(error).find_map(|cause| cause.downcast_ref::<HttpError>()).map(HttpError::kind)
-}
-
-fn lacks_bucket(error: &object_store::Error) -> bool {
-    ["NoSuchBucket", "ContainerNotFound", "bucket does not exist"].iter().any(|text| mentions(error, text))
-}
-
 fn is_absent(error: &object_store::Error) -> bool {
-    matches!(error, object_store::Error::NotFound { .. }) && !lacks_bucket(error)
-}
-
-fn describe(error: &object_store::Error) -> &'static str {
-    let known = [
-        ("dns error", "`getent ahosts` cannot resolve its host name, or that of the proxy"),
-        (
-            "UnknownIssuer",
-            "its certificate is not trusted; add its CA to the system's trust store and to `host.caCertificates`",
-        ),
-        ("invalid peer certificate", "its certificate is not valid"),
-        ("ExpiredToken", "the credential has expired"),
-        ("RequestTimeTooSkewed", "this machine's clock is wrong"),
-        ("InvalidAccessKeyId", "the credential was rejected"),
-        ("SignatureDoesNotMatch", "the credential was rejected"),
-        ("failed to authenticate", "the credential was rejected"),
-        ("cap exceeded", "its quota is exhausted"),
-        ("QuotaExceeded", "its quota is exhausted"),
-        ("InvalidObjectState", "a lifecycle rule has archived the object"),
-        ("BlobArchived", "a lifecycle rule has archived the object"),
-        ("NoSuchUpload", "it no longer knows the multipart upload"),
-        ("AuthorizationHeaderMalformed", "the bucket is in another region"),
-        ("Received redirect", "the bucket is in another region"),
-        // The library writes `status code: 403`, or `(code: 403)` for a deletion in Azure.
-        ("code: 400", "bad request"),
-        ("code: 401", "the credential was rejected"),
-        ("code: 403", "permission denied"),
-        ("code: 404", "the bucket does not exist"),
-        ("code: 429", "too many requests"),
-        ("code: 507", "it is full"),
-        ("code: 5", "server error"),
-    ];
-    if let Some((_, description)) = known.into_iter().find(|(text, _)| mentions(error, text)) {
-        return description;
-    }
-
-    match transport_error(error) {
-        Some(HttpErrorKind::Connect) => "connection failed",
-        Some(HttpErrorKind::Timeout) => "the request timed out",
-        Some(HttpErrorKind::Request | HttpErrorKind::Interrupted) => "the connection was lost",
-        _ => "unexpected response",
-    }
+    BucketError::from(error).kind == BucketErrorKind::Absent
 }
 
 #[cfg(test)]
@@ -337,7 +260,6 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::testing::settings;
 
     /// Reads from a server that leaves `stalls` requests unanswered, and answers the next with 404 and `body`.
     async fn read_after(stalls: usize, body: &'static str) -> Result<Option<Bytes>> {
@@ -354,7 +276,10 @@ mod tests {
             lines.get_mut().write_all(response.as_bytes()).await.unwrap();
         });
 
-        let client = client(&BackupSettings { endpoint, ..settings() }, "id:secret", Duration::from_secs(1))?;
+        let location = Location { url: "s3://backups".to_owned(), endpoint, region: None };
+        let credentials = Credentials::S3(Box::new(credential::s3("id:secret").unwrap()));
+        let builder = BucketBuilder::new(location, credentials, ClientOptions::new());
+        let client = builder.build(&limits(Duration::from_secs(1))).unwrap();
         from_object_store(client, "", "s3://backups".to_owned()).read("a/b", None).await
     }
 
@@ -365,6 +290,6 @@ mod tests {
 
         assert_eq!(late.unwrap(), None);
         assert!(stalled.unwrap_err().to_string().ends_with("the request timed out"));
-        assert!(no_bucket.unwrap_err().to_string().ends_with("the bucket does not exist"));
+        assert!(no_bucket.unwrap_err().to_string().ends_with("the bucket does not exist (HTTP 404)"));
     }
 }

@@ -2,6 +2,7 @@
 
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::GoogleCloudStorageBuilder;
 
 pub(super) const S3_FORMAT: &str =
     "`KEY_ID:SECRET`, or lines that set `aws_access_key_id` and `aws_secret_access_key` for one profile";
@@ -26,6 +27,11 @@ pub(super) fn s3(text: &str) -> Option<AmazonS3Builder> {
         [token] if is_word(token) => Some(builder.with_token(*token)),
         _ => None,
     }
+}
+
+/// The key is parsed when the client is built.
+pub(super) fn gcs(text: &str) -> GoogleCloudStorageBuilder {
+    GoogleCloudStorageBuilder::new().with_service_account_key(text)
 }
 
 pub(super) fn azure(text: &str) -> Option<MicrosoftAzureBuilder> {
