@@ -12,6 +12,11 @@ groups:
   agents: { role: agent, count: 1 }
   public: { role: public-agent, count: 1 }
 
+stack:
+  name: kubernetes
+  # This version needs only the package registries. Without this line, a new cluster gets a maintained release from upstream.
+  version: 1.34.3
+
 software:
   db:
     chart: castrum/postgresql

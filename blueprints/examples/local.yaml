@@ -15,4 +15,7 @@ groups:
   # Reachable from outside. The ingress controller runs here.
   public: { role: public-agent, count: 1 }
 
-stack: { name: kubernetes }
+stack:
+  name: kubernetes
+  # This version needs only the package registries. Without this line, a new cluster gets a maintained release from upstream.
+  version: 1.34.3

@@ -17,7 +17,7 @@ pub mod settings;
 pub mod software;
 pub mod stack;
 pub mod stacks;
-mod url;
+pub mod url;
 pub mod user_data;
 pub mod value_path;
 pub mod watch;

@@ -50,7 +50,9 @@ pub use kubernetes::{DeclaredUser, KubernetesComponent, KubernetesStack};
 pub use members::MemberScripts;
 pub use restarts::RestartTriggers;
 pub use setting::{Setting, SettingType};
-pub use source::{CondaPackage, CondaSource, DebSource, FileSource, OciImage, Source, TarballSource};
+pub use source::{
+    CondaPackage, CondaSource, DebSource, FileSource, OciImage, Source, TarballSource, without_patch,
+};
 pub use templates::Variables;
 pub(crate) use templates::only_prints_identity;
 pub use upstream::{MinorVersion, Upstream, UpstreamFile, UpstreamProject, next_version};
@@ -66,7 +68,7 @@ pub type StackFiles = BTreeMap<String, String>;
 pub struct Stack {
     /// The stack's name.
     pub name: String,
-    /// Its version. With `versions`, the one that a blueprint gets by default.
+    /// Its version. With `versions`, the one that a new cluster gets by default, which may be upstream's `MAJOR.MINOR`.
     pub version: String,
     /// A one-sentence description.
     pub description: String,

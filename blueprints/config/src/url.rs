@@ -1,7 +1,7 @@
 //! Checks of the URLs in blueprints and stacks.
 
 /// Whether `text` is an HTTP or file URL without credentials.
-pub(crate) fn is_download_url(text: &str) -> bool {
+pub fn is_download_url(text: &str) -> bool {
     after_http_scheme(text).or_else(|| text.strip_prefix("file:///")).is_some_and(is_anonymous_location)
 }
 

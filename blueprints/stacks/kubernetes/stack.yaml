@@ -2,7 +2,7 @@
 # Packages are only extracted. No package script runs on a node, and no image is pulled from a registry.
 apiVersion: castrum.stack/v2
 name: kubernetes
-version: 1.34.3
+version: "1.37"
 description: Kubernetes with etcd, containerd, a pod network, ingress, storage, a registry, logs, metrics and alerts.
 kubernetes: true
 
@@ -41,7 +41,7 @@ packages:
     file: traefik-3.7.1-h1266ff2_0.conda
     sha256: 3b807f754028a8c3df7e3f3abc88c441b33dc6d85601ec14faaca91b106a448a
 
-# The packaged releases, which the tests run. `version` above is the default.
+# The packaged releases, which need only the package registries. The demo and the tests name the newest.
 versions:
   1.34.3:
     kubernetes-client:
@@ -74,7 +74,7 @@ versions:
       file: kubernetes-server-1.32.3-h6d84b8b_0.conda
       sha256: 2eef4c59ad4505b7b42c3e5aff72bb62fffa1d1c58f8ed8c90a339ff5f58cf6d
 
-# Every other version. The paths and formats are those of the projects' release scripts.
+# Every other version, including the default. The paths and formats are those of the projects' release scripts.
 upstream:
   newestPatch: "stable-{minor}.txt"
   projects:
@@ -86,20 +86,20 @@ upstream:
       goModule: github.com/containernetworking/plugins
       url: https://github.com/containernetworking/plugins/releases/download
       checksums: "{path}.sha256"
-      version: 1.9.1
+      version: 1.10.0
       supported: "^1.1"
     containerd:
       goModule: github.com/containerd/containerd
       url: https://github.com/containerd/containerd/releases/download
       checksums: "{path}.sha256sum"
-      version: 2.3.5
-      # 2.4 is due to remove `registry.configs` and `bin_dir`, which the configuration uses.
+      version: 2.3.9
+      # 2.3 has long-term support. 2.4 has removed `bin_dir`, which the configuration uses.
       supported: ">=1.7.24, <2.4"
     coredns:
       goModule: github.com/coredns/coredns
       url: https://github.com/coredns/coredns/releases/download
       checksums: "{path}.sha256"
-      version: 1.14.7
+      version: 1.15.0
       supported: "^1.8.4"
     crane:
       goModule: github.com/google/go-containerregistry
@@ -110,20 +110,20 @@ upstream:
       goModule: go.etcd.io/etcd
       url: https://github.com/etcd-io/etcd/releases/download
       checksums: "v{version}/SHA256SUMS"
-      version: 3.6.14
+      version: 3.6.18
       # 3.7 has removed the `--experimental-` flag that 3.5 needs.
       supported: ">=3.5.24, <3.7"
     runc:
       goModule: github.com/opencontainers/runc
       url: https://github.com/opencontainers/runc/releases/download
       checksums: "v{version}/runc.sha256sum"
-      version: 1.4.3
+      version: 1.4.5
       supported: "^1.3.3"
     traefik:
       goModule: github.com/traefik/traefik
       url: https://github.com/traefik/traefik/releases/download
       checksums: "v{version}/traefik_v{version}_checksums.txt"
-      version: 3.7.14
+      version: 3.7.23
       supported: "^3.7"
   # From https://kubernetes.io/releases/ and containerd's RELEASES.md.
   minorVersions:

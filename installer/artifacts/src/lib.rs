@@ -49,7 +49,7 @@ pub use oci::{ContainerImage, ImageArchive};
 pub use program::conda_program;
 pub use spec::{Archive, ArtifactSpec, ResolvedSource, artifact_specs};
 pub use tool::{OperatorPlatform, Tool};
-pub use upstream::{UpstreamClient, UpstreamSource};
+pub use upstream::{UPSTREAM_MIRROR, UpstreamClient, UpstreamSource, mirror_of_all_projects, project_url};
 
 /// Progress of downloading, unpacking or packing one artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use castrum_model::package::LockedPackage;
 use rattler_conda_types::{Channel, ChannelConfig, Subdir};
 use serde::Serialize;
 
-use super::{ArtifactError, Result, UpstreamSource};
+use super::{ArtifactError, Result, UpstreamSource, project_url};
 
 const DEFAULT_CHANNEL: &str = "conda-forge";
 
@@ -232,7 +232,7 @@ fn upstream_source(
             Some(_) => choice.component_versions.get(&file.project).cloned(),
             None => Some(version.to_owned()),
         },
-        url: stack.upstream.url(&file.project, choice).to_owned(),
+        url: project_url(&file.project, &project.url, &choice.mirrors),
         checksums: project.checksums.clone(),
         file: file.for_architecture(architecture),
         architecture,

@@ -8,7 +8,7 @@ use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
 
 use super::program::archived_program;
-use super::{Cache, Result, UpstreamClient, UpstreamSource};
+use super::{Cache, Result, UpstreamClient, UpstreamSource, project_url};
 
 /// The kind of machine that the CLI runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,9 +56,7 @@ impl Tool {
         mirrors: &BTreeMap<String, String>,
     ) -> Result<PathBuf> {
         let mut source = self.source(platform);
-        if let Some(mirror) = mirrors.get(&source.file.project) {
-            mirror.trim_end_matches('/').clone_into(&mut source.url);
-        }
+        source.url = project_url(&source.file.project, &source.url, mirrors);
 
         // The key has the URL, so that the mirror of one blueprint cannot supply the programs of another.
         let key = Digest::of_json(&("tool", &source.url, source.file.path_in(version)));

@@ -1,5 +1,7 @@
 //! Reads the version and checksum files that projects publish with their releases.
 
+use std::collections::BTreeMap;
+
 use castrum_config::stack::{UpstreamFile, release_of};
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
@@ -10,10 +12,29 @@ use super::download::Downloader;
 use super::fetch::file_name;
 use super::{Archive, ArtifactError, Cache, Result};
 
+/// The environment variable with the URL of a mirror that has a directory for each project.
+pub const UPSTREAM_MIRROR: &str = "CASTRUM_UPSTREAM_MIRROR";
+
 /// A project sometimes withdraws a release, or tags one without publishing it.
 const MAX_SKIPPED_PATCHES: u32 = 1;
 /// Ends the search on a server that answers every path.
 const MAX_PATCH_REQUESTS: u32 = 50;
+
+/// The value of [`UPSTREAM_MIRROR`], unless it is empty.
+pub fn mirror_of_all_projects() -> Option<String> {
+    let url = std::env::var_os(UPSTREAM_MIRROR).filter(|url| !url.is_empty())?;
+    Some(url.to_string_lossy().into_owned())
+}
+
+/// The URL of the releases of `project`, without a final slash: its entry in the blueprint's `mirrors`, or else its
+/// directory in [`UPSTREAM_MIRROR`], or else `own_url`.
+pub fn project_url(project: &str, own_url: &str, mirrors: &BTreeMap<String, String>) -> String {
+    match (mirrors.get(project), mirror_of_all_projects()) {
+        (Some(url), _) => url.trim_end_matches('/').to_owned(),
+        (None, Some(url)) => format!("{}/{project}", url.trim_end_matches('/')),
+        (None, None) => own_url.trim_end_matches('/').to_owned(),
+    }
+}
 
 /// A file of an upstream project, whose version and digest come from the lock file.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -37,6 +58,18 @@ impl UpstreamSource {
         packages.iter().find(|package| {
             package.name == self.file.package && package.path == Some(self.file.path_in(&package.version))
         })
+    }
+
+    /// The lock file's entry for `version` of this file.
+    pub fn pin_with(&self, version: &str, sha256: Digest) -> LockedPackage {
+        LockedPackage {
+            name: self.file.package.clone(),
+            version: version.to_owned(),
+            architecture: self.architecture.to_string(),
+            sha256,
+            size: 0,
+            path: Some(self.file.path_in(version)),
+        }
     }
 
     pub(crate) fn archive(&self, pin: &LockedPackage) -> Archive {
@@ -68,14 +101,8 @@ impl UpstreamClient {
         let url = format!("{}/{checksums}", source.url);
         let name = file_name(&path);
         let sha256 = find_checksum(&self.read(cache, &url).await?, name);
-        Ok(LockedPackage {
-            name: source.file.package.clone(),
-            version: version.to_owned(),
-            architecture: source.architecture.to_string(),
-            sha256: sha256.ok_or_else(|| unexpected(&url, format!("the SHA-256 of `{name}`")))?,
-            size: 0,
-            path: Some(path),
-        })
+        let sha256 = sha256.ok_or_else(|| unexpected(&url, format!("the SHA-256 of `{name}`")))?;
+        Ok(source.pin_with(version, sha256))
     }
 
     /// Pins the newest patch release that follows `pinned`, or returns `pinned`.

@@ -45,6 +45,9 @@ groups:
   masters: { role: master, count: 1, schedulable: true }
 ";
 
+/// Without this, a blueprint for real machines would need upstream.
+const PACKAGED: &str = "stack: { version: 1.34.3 }\n";
+
 /// A Git repository in `repository/`, with its user's `home/` and `bin/` next to it.
 struct Workspace(TempDir);
 
@@ -438,7 +441,7 @@ fn each_side_has_its_own_bases_variables_values_and_charts() {
 
 #[test]
 fn examples_for_the_built_in_providers_are_previewed() {
-    let ssh = include_str!("../../../blueprints/examples/ssh.yaml");
+    let ssh = &*(PACKAGED.to_owned() + include_str!("../../../blueprints/examples/ssh.yaml"));
     let sim = include_str!("../../../blueprints/examples/sim.yaml");
     let new_host = "{ address: worker-one }\n      - { address: worker-three }";
     let moved_host =
@@ -458,7 +461,7 @@ fn examples_for_the_built_in_providers_are_previewed() {
 
 #[test]
 fn provider_is_asked_only_for_its_capabilities() {
-    let clone = Workspace::new(&SMALL.replace("provider: sim", "provider: example"));
+    let clone = Workspace::new(&(PACKAGED.to_owned() + &SMALL.replace("provider: sim", "provider: example")));
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../../providers/examples/provider.py");
     clone.write_script("../bin/castrum-provider-example", &format!("tee -a \"$HOME/messages\" | {example}"));
     clone.write("cluster.yaml", &(clone.read("cluster.yaml") + "  agents: { role: agent, count: 1 }\n"));

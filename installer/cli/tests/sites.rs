@@ -299,7 +299,7 @@ fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
     write_state(cluster.0.path(), &lock.to_string());
     let listed = |port: u16| {
         let machines = format!("machines: [{{ address: 127.0.0.1, port: {port} }}]");
-        "apiVersion: castrum/v1\nname: small\nsites: { rack2: { provider: ssh } }\nstack: { name: kubernetes }\n"
+        "apiVersion: castrum/v1\nname: small\nsites: { rack2: { provider: ssh } }\nstack: { version: 1.34.3 }\n"
             .to_owned()
             + &format!("groups: {{ masters: {{ role: master, {machines} }} }}\n")
     };

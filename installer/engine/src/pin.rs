@@ -385,9 +385,14 @@ mod tests {
         for files in [stacks::files("kubernetes").expect("the stack is built in"), stacks::example()] {
             let stack = Stack::read(&files).expect("valid");
             let name = &stack.name;
-            let specs =
-                artifact_specs(&stack, &files, &StackConfig::default(), &stack.version, Architecture::Amd64)
-                    .expect("specs");
+            let specs = artifact_specs(
+                &stack,
+                &files,
+                &StackConfig::default(),
+                stack.packaged_version(),
+                Architecture::Amd64,
+            )
+            .expect("specs");
             sources.extend(specs.into_iter().map(|(component, spec)| (format!("{name}/{component}"), spec)));
         }
         for chart in Chart::built_in_names().filter_map(Chart::built_in) {

@@ -590,24 +590,25 @@ static STACK: Record = Record {
             key: "version",
             shape: Shape::Text(StringFormat::Version),
             presence: Presence::Optional(
-                "the pinned version, until `castrum upgrade` pins the stack's default",
+                "the stack's default for a new cluster, and the pinned version for an existing one",
             ),
             description: "The version of the stack. With `MAJOR.MINOR`, which needs quotes, `castrum upgrade` pins the \
                  newest patch release. A version that has no package comes from upstream.",
-            example: "\"1.34\"",
+            example: "\"1.37\"",
         },
         Field {
             key: "componentVersions",
             shape: Shape::map("PROJECT", StringFormat::Name, &Shape::Text(StringFormat::Version)),
             presence: Presence::Default("{}"),
             description: "The upstream releases of single projects, such as `etcd` or `runc`, as `MAJOR.MINOR.PATCH`.",
-            example: "{ runc: 1.4.3 }",
+            example: "{ runc: 1.4.5 }",
         },
         Field {
             key: "mirrors",
             shape: Shape::map("PROJECT", StringFormat::Name, &Shape::Text(StringFormat::Download)),
             presence: Presence::Default("{}"),
-            description: "The URLs that replace those of upstream projects. A mirror needs the same paths below its URL.",
+            description: "The URLs that replace those of upstream projects. A mirror needs the same paths below its URL. \
+                 A project that is not listed comes from `$CASTRUM_UPSTREAM_MIRROR/PROJECT`, if that variable is set.",
             example: "{ kubernetes: \"https://mirror.example.org/kubernetes\" }",
         },
         Field {

@@ -6,7 +6,7 @@ use castrum_model::names::{ComponentName, Digest, is_label};
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
-use super::{Component, Stack, StackDocument};
+use super::{Component, Stack, StackDocument, minor_of, release_of};
 use crate::url::is_download_url;
 
 /// Where a component's files come from.
@@ -174,28 +174,47 @@ impl Stack {
         }
     }
 
-    /// The version that `upgrade` installs: the newest that satisfies `requested`. Without a request, it is the
-    /// stack's default, unless the `pinned` version is newer. A cluster that runs an upstream release follows
+    /// The newest version that needs no upstream release.
+    pub fn packaged_version(&self) -> &str {
+        self.available_versions().pop().unwrap_or(&self.version)
+    }
+
+    /// The version that `upgrade` installs: the newest that satisfies `requested`. Without a request, it is the next one
+    /// on the way from the `pinned` version to the stack's default. A cluster that runs an upstream release follows
     /// upstream, so the result then has no patch number.
     pub fn newest_version<'a>(
         &'a self,
         requested: Option<&'a str>,
         pinned: Option<&'a str>,
     ) -> Option<&'a str> {
-        let is_newer = |version: &&str| version_numbers(version) > version_numbers(&self.version);
-        if let Some(pinned) = pinned.filter(|pinned| self.is_upstream_version(pinned))
-            && let Some((minor, _)) = pinned.rsplit_once('.')
-            && requested.map_or_else(|| is_newer(&pinned), |requested| requested == minor)
-        {
-            return Some(minor);
+        let Some(requested) = requested else {
+            return Some(pinned.map_or(self.version.as_str(), |pinned| self.next_towards_default(pinned)));
+        };
+
+        let follows_upstream = pinned
+            .is_some_and(|pinned| self.is_upstream_version(pinned) && without_patch(pinned) == requested);
+        if follows_upstream || self.is_upstream_version(requested) {
+            return Some(requested);
         }
-        match requested {
-            Some(requested) if self.is_upstream_version(requested) => Some(requested),
-            Some(requested) => self.newest_packaged(requested),
-            None => pinned
-                .filter(|pinned| self.versions.contains_key(*pinned))
-                .filter(is_newer)
-                .or(Some(&self.version)),
+        self.newest_packaged(requested)
+    }
+
+    /// Never a downgrade, and skips none of upstream's minor versions.
+    fn next_towards_default<'a>(&'a self, pinned: &'a str) -> &'a str {
+        let is_upstream = self.is_upstream_version(pinned);
+        if release_of(pinned) > release_of(&self.version) {
+            if is_upstream {
+                return without_patch(pinned);
+            }
+            return if self.versions.contains_key(pinned) { pinned } else { &self.version };
+        }
+
+        let minor = |version: &str| release_of(version).as_ref().map(minor_of);
+        let mut minors = self.upstream.minor_versions.iter().map(|minor| minor.version.as_str());
+        match minors.find(|next| minor(pinned) < minor(next) && minor(next) < minor(&self.version)) {
+            None => &self.version,
+            Some(next) if is_upstream => next,
+            Some(next) => self.newest_packaged(next).unwrap_or(next),
         }
     }
 
@@ -220,6 +239,11 @@ fn satisfies(version: &str, requested: &str) -> bool {
     version.strip_prefix(requested).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
+/// The `MAJOR.MINOR` of a `MAJOR.MINOR.PATCH`.
+pub fn without_patch(version: &str) -> &str {
+    version.rsplit_once('.').map_or(version, |(minor, _)| minor)
+}
+
 pub(super) fn is_plain_path(path: &str) -> bool {
     !path.split('/').any(|part| matches!(part, "" | "." | ".."))
 }
@@ -233,8 +257,9 @@ fn version_numbers(version: &str) -> Option<[u32; 3]> {
 pub(super) fn check_versions(document: &StackDocument, findings: &mut Vec<String>) {
     let StackDocument { version, packages, versions, .. } = document;
     let mut report = |text: String| findings.push(format!("stack.yaml: {text}"));
-    if !versions.is_empty() && !versions.contains_key(version) {
-        report(format!("`version` is {version}, which is not in `versions`"));
+    let is_upstream = document.upstream.minor_versions.iter().any(|minor| satisfies(version, &minor.version));
+    if !versions.is_empty() && !versions.contains_key(version) && !is_upstream {
+        report(format!("`version` is {version}, which is not in `versions` or `upstream.minorVersions`"));
     }
     for (version, own) in versions {
         if version_numbers(version).is_none() {
@@ -345,6 +370,25 @@ mod tests {
         ] {
             let found = (stack.current_version(requested, pinned), stack.newest_version(requested, pinned));
             assert_eq!(found, (current, newest), "{requested:?} with {pinned:?} pinned");
+        }
+    }
+
+    #[test]
+    fn upgrade_approaches_an_upstream_default_one_minor_version_at_a_time() {
+        let stack = Stack::read(&crate::stacks::files("kubernetes").unwrap()).unwrap();
+        assert_eq!(stack.current_version(None, None), Some("1.37"));
+
+        for (pinned, next) in [
+            ("1.32.3", "1.33.4"),
+            ("1.33.13", "1.34"),
+            ("1.34.3", "1.35"),
+            ("1.36.4", "1.37"),
+            ("1.37.0", "1.37"),
+            ("1.37.2", "1.37"),
+            ("1.99.1", "1.99"),
+        ] {
+            assert_eq!(stack.current_version(None, Some(pinned)), Some(pinned));
+            assert_eq!(stack.newest_version(None, Some(pinned)), Some(next), "{pinned}");
         }
     }
 

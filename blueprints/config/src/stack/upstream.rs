@@ -98,11 +98,6 @@ impl Upstream {
         self.projects.iter().find(|(_, project)| project.version.is_none()).map(|(name, _)| name.as_str())
     }
 
-    /// The URL of a declared `project`, or of the blueprint's mirror of it, without a final slash.
-    pub fn url<'a>(&'a self, project: &str, choice: &'a StackConfig) -> &'a str {
-        choice.mirrors.get(project).unwrap_or(&self.projects[project].url).trim_end_matches('/')
-    }
-
     /// The entry that applies to `version` of the stack. `None` if the version is too old.
     pub fn minor_version(&self, version: &str) -> Option<&MinorVersion> {
         self.minor_versions.iter().rfind(|minor| release_of(&minor.version) <= release_of(version))

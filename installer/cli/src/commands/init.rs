@@ -30,13 +30,10 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     let provider = args.provider.as_deref().unwrap_or("local");
     ops::check_provider_name(provider)?;
     let mut text = template(&super::parse(args.name.as_deref().unwrap_or("demo"))?, provider)?;
-    let newest = stack.upstream.minor_versions.last().map(|minor| minor.version.as_str());
-    let selected = if matches!(provider, "local" | "sim") { None } else { newest };
-    if let Some(version) = selected {
-        text = text.replace(
-            STACK,
-            &VERSIONED_STACK.replace("@version@", version).replace("@tested@", &stack.version),
-        );
+    let mut version = stack.version.as_str();
+    if provider == "local" {
+        version = stack.packaged_version();
+        text = text.replace(STACK, &PACKAGED_STACK.replace("@version@", version));
     }
 
     if global.file == Path::new("-") {
@@ -44,7 +41,6 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         return Ok(exit::SUCCESS);
     }
     ops::write_blueprint(&global.file, &text)?;
-    let version = selected.unwrap_or(&stack.version);
     note(&ops::support_notes(&stack, version, ops::ClusterAge::New, jiff::Timestamp::now()));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
@@ -151,10 +147,10 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
 }
 
 const STACK: &str = "stack: { name: kubernetes }\n";
-const VERSIONED_STACK: &str = "stack:
+const PACKAGED_STACK: &str = "stack:
   name: kubernetes
-  # Upstream's newest patch release of this version. Castrum itself was tested with @tested@.
-  version: \"@version@\"
+  # This version needs only the package registries. Without this line, a new cluster gets a maintained release from upstream.
+  version: @version@
 ";
 const SIZE: &str = "    size: { cpus: 2, memory: 4GiB, disk: 20GiB }\n";
 const SITE: &str = "  here: { provider: @provider@ }\n";

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use castrum_artifacts::Cache;
+use castrum_artifacts::{ArtifactError, Cache};
 use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
@@ -19,10 +19,10 @@ use castrum_state::store::{is_stream, read_blueprint};
 use tokio::runtime::{Builder, Runtime};
 
 use super::backup_store::{default_storage, own_store, project_storage};
-use super::upstream::{pin_upstream_variants, resolve_for_apply};
+use super::upstream::{packaged_version_hint, pin_upstream_variants, resolve_for_apply};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
-use crate::pin::{Fetcher, changed_archives, local_agent, pin_programs, require_builds, unpinned};
+use crate::pin::{Fetcher, PinError, changed_archives, local_agent, pin_programs, require_builds, unpinned};
 use crate::project::context::Context;
 use crate::project::platform::PlatformSpec;
 use crate::project::providers::{SIM, ssh_options};
@@ -206,7 +206,10 @@ pub(crate) async fn pin_artifacts(
 ) -> Result<(), Error> {
     record.pins.select_architectures(platform.blueprint);
     let previous = platform.pinned_version(&record.pins).map(str::to_owned);
+    let packaged_hint = packaged_version_hint(platform, &record.pins);
     let mut changed = resolve_for_apply(platform, &mut record.pins).await?;
+    let upstream_paths: Vec<_> =
+        changed.values().flat_map(|locked| &locked.packages).filter_map(|pin| pin.path.clone()).collect();
     let previous = previous.filter(|previous| platform.pinned_version(&record.pins) != Some(previous));
     let sources = platform.bundle_sources(&record.pins)?;
     changed.extend(changed_archives(&sources, &record.pins));
@@ -221,7 +224,11 @@ pub(crate) async fn pin_artifacts(
         return Ok(());
     };
     let fetcher = Fetcher::new(platform.blueprint, &cache, events);
-    fetcher.pin(&sources, &mut record.pins, unneeded).await?;
+    fetcher.pin(&sources, &mut record.pins, unneeded).await.map_err(|error| {
+        let is_from_upstream = matches!(&error, PinError::Artifact(ArtifactError::Download { name, .. })
+            if upstream_paths.iter().any(|path| path.ends_with(name)));
+        Error::from(error).with_hints(if is_from_upstream { packaged_hint } else { None })
+    })?;
 
     for (architecture, mut sources) in platform.variant_sources(&record.pins)? {
         let mut variants = record.pins.variants(architecture);

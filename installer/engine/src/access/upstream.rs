@@ -1,18 +1,21 @@
 //! Chooses the versions of upstream releases, and pins their checksums. A complete lock file needs no request.
 
+mod servers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_artifacts::{ArtifactError, ArtifactSpec, ResolvedSource, UpstreamClient, UpstreamSource};
+use castrum_artifacts::{ArtifactSpec, ResolvedSource, UpstreamSource};
 use castrum_config::stack::{minor_of, next_version, release_of};
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
 use castrum_planner::lock::{LockedComponent, Pins};
 use futures_util::future::try_join_all;
 
-use super::environment::cache;
 use crate::error::Error;
-use crate::pin::{PinError, unpinned};
+use crate::pin::unpinned;
 use crate::project::platform::PlatformSpec;
+use servers::ReleaseServers;
+pub(crate) use servers::packaged_version_hint;
 
 /// Returns `version`, or upstream's newest patch release if `version` has no patch number.
 pub(crate) async fn exact_version(
@@ -24,10 +27,7 @@ pub(crate) async fn exact_version(
     let Some(project) = upstream.main_project().filter(|_| version.split('.').count() == 2) else {
         return Ok(version.to_owned());
     };
-    let path = upstream.newest_patch.replace("{minor}", version);
-    let url = format!("{}/{path}", upstream.url(project, &platform.blueprint.stack));
-    let newest = UpstreamClient::default().newest_patch(&cache()?, &url, version).await;
-    let newest = newest.map_err(|error| lookup_error(platform, project, version, error))?;
+    let newest = ReleaseServers::new(platform, pins)?.newest_patch(project, version).await?;
 
     // A mirror may lag behind.
     let pinned = platform
@@ -60,8 +60,8 @@ pub(crate) async fn resolve(
     let committed = pins.emulated_version().or(platform.pinned_version(pins));
     let keeps_minor = committed.is_some_and(|committed| is_same_minor(committed, &stack_version));
     let may_migrate = keeps_minor && upgraded.is_some() && next.emulated_version().is_none();
-    let resolver =
-        &Resolver { platform, pins, stack_version, may_migrate, client: UpstreamClient::default() };
+    let servers = ReleaseServers::new(platform, pins)?;
+    let resolver = &Resolver { platform, pins, stack_version, may_migrate, servers };
 
     let mut lookups = Vec::new();
     for (name, spec) in platform.bundle_sources(next)? {
@@ -92,15 +92,13 @@ pub(crate) async fn pin_upstream_variants(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     variants: &mut Pins,
 ) -> Result<(), Error> {
-    let client = UpstreamClient::default();
+    let servers = ReleaseServers::new(platform, pins)?;
     for (name, spec) in unpinned(sources, variants) {
         let ResolvedSource::Upstream(files) = &spec.source else { continue };
         let mut packages = Vec::new();
         for LockedPackage { name, version, .. } in &pins.components[&name].packages {
             for source in files.iter().filter(|source| source.file.package == *name) {
-                let pin = client.pin(&cache()?, source, version).await;
-                packages
-                    .push(pin.map_err(|error| lookup_error(platform, &source.file.project, version, error))?);
+                packages.push(servers.pin(source, version).await?);
             }
         }
         let source = Some(spec.digest());
@@ -115,7 +113,7 @@ struct Resolver<'a> {
     stack_version: String,
     /// Whether a component with data, such as etcd, may enter its next minor version.
     may_migrate: bool,
-    client: UpstreamClient,
+    servers: ReleaseServers<'a>,
 }
 
 impl Resolver<'_> {
@@ -136,10 +134,7 @@ impl Resolver<'_> {
             return Ok(pin);
         }
 
-        let version = pin.version.clone();
-        let newest = self.client.newest_pin(&cache()?, source, pin).await;
-        let newest =
-            newest.map_err(|error| lookup_error(self.platform, &source.file.project, &version, error))?;
+        let newest = self.servers.newest_pin(source, pin).await?;
         self.refuse_unsupported(&source.file.project, &newest.version)?;
         Ok(newest)
     }
@@ -160,8 +155,7 @@ impl Resolver<'_> {
         if let Some(pin) = known.find(|pin| pin.version == version) {
             return Ok(pin.clone());
         }
-        let pin = self.client.pin(&cache()?, source, &version).await;
-        pin.map_err(|error| lookup_error(self.platform, project, &version, error))
+        self.servers.pin(source, &version).await
     }
 
     fn default_version(&self, component: &ComponentName, source: &UpstreamSource) -> Option<String> {
@@ -195,25 +189,4 @@ impl Resolver<'_> {
 
 fn is_same_minor(one: &str, other: &str) -> bool {
     release_of(one).as_ref().map(minor_of) == release_of(other).as_ref().map(minor_of)
-}
-
-fn lookup_error(platform: PlatformSpec<'_>, project: &str, version: &str, error: ArtifactError) -> Error {
-    let field = if platform.stack.upstream.main_project() == Some(project) {
-        "stack.version".to_owned()
-    } else {
-        format!("stack.componentVersions.{project}")
-    };
-    let hint = match error {
-        ArtifactError::NotOnServer { .. } => {
-            format!("name an existing release in `{field}`, or check `stack.mirrors.{project}`")
-        }
-        _ => format!(
-            "check the network, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in `stack.mirrors.{project}`"
-        ),
-    };
-    Error {
-        message: format!("failed to look up {project} {version}"),
-        hints: vec![hint],
-        ..PinError::from(error).into()
-    }
 }

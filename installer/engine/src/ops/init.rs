@@ -121,20 +121,10 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
         settings.entry("pod-network".to_owned()).or_default().push("backend: wireguard".to_owned());
     }
 
-    let mut choice = Vec::new();
-    // The stack's default version is built only for the default architecture.
-    if hosts.iter().any(|host| !host.architecture.is_default()) {
-        choice.extend(
-            stack.upstream.minor_versions.last().map(|minor| format!("version: \"{}\"", minor.version)),
-        );
-    }
     if !settings.is_empty() {
         let mut entries =
             settings.iter().map(|(component, values)| format!("{component}: {{ {} }}", values.join(", ")));
-        choice.push(format!("settings:\n    {}", entries.join("\n    ")));
-    }
-    if !choice.is_empty() {
-        lines.push(format!("stack:\n  {}", choice.join("\n  ")));
+        lines.push(format!("stack:\n  settings:\n    {}", entries.join("\n    ")));
     }
 
     let text = format!("{}\n{EXAMPLES}", lines.join("\n"));

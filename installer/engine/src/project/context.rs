@@ -12,7 +12,7 @@ use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::names::{ClusterId, NodeName, ReleaseName};
 use castrum_planner::desired::{Desired, renderer, resolve};
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::lock::{ClusterRecord, Pins};
 use castrum_provider::SecretReader;
 use castrum_software::chart::AddOn;
 use castrum_software::sops::Plaintexts;
@@ -94,6 +94,8 @@ impl Context {
         // Commands that need the lock file or the state report its errors when they read it.
         let pins = project.locked_pins().ok().flatten().or_else(|| Some(project.read_record().ok()??.pins));
         if let Some(pins) = pins {
+            // Validation has seen only the lock file, which may be missing.
+            context.refuse_missing_builds(Some(&pins))?;
             context.blueprint.default_os = pins.default_os;
         }
         Ok(Self { project: Arc::new(project), ..context })
@@ -156,8 +158,9 @@ impl Context {
 
         let (mut problems, answers) = validation::check(&blueprint, &stack);
         let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut problems);
-        let version = stack.current_version(blueprint.stack.version.as_deref(), None);
-        problems.extend(add_ons.check_kubernetes(version.unwrap_or(&stack.version)));
+        let locked = project.locked_pins().ok().flatten();
+        let platform = PlatformSpec { blueprint: &blueprint, stack: &stack, files: &files };
+        problems.extend(add_ons.check_kubernetes(&platform.expected_version(locked.as_ref())));
         complete_node_ranges(&mut blueprint, &answers);
         // An invalid setting can be the reason why a site's addresses are unknown.
         if problems.iter().all(|problem| problem.code.is_warning()) && !stack.has_wireguard() {
@@ -193,17 +196,16 @@ impl Context {
             is_checkout: checkout.is_some(),
             applied: None,
         };
-        context.refuse_missing_builds()?;
+        context.refuse_missing_builds(locked.as_ref())?;
         // Parse every template now, so that a syntax error is found before anything is created.
         parse_templates(&context.stack).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
     }
 
     /// Fails if a group runs a component that has no build for the group's architecture.
-    fn refuse_missing_builds(&self) -> Result<(), Error> {
+    fn refuse_missing_builds(&self, pins: Option<&Pins>) -> Result<(), Error> {
         let choice = &self.blueprint.stack;
-        let version =
-            self.stack.current_version(choice.version.as_deref(), None).unwrap_or(&self.stack.version);
+        let version = &self.platform().expected_version(pins);
 
         for (name, group) in
             self.blueprint.groups.iter().filter(|(_, group)| !group.architecture.is_default())
@@ -217,9 +219,13 @@ impl Context {
             {
                 let message =
                     format!("the source of `{component}` in version {version} exists only for amd64");
-                let hint = match self.stack.upstream.minor_versions.last() {
-                    Some(newest) if !choice.sources.contains_key(component.as_str()) => {
-                        format!("set `stack.version` to an upstream release, such as \"{}\"", newest.version)
+                let minors = self.stack.upstream.minor_versions.iter().map(|minor| &minor.version);
+                let mut unpackaged = minors.filter(|minor| self.stack.is_upstream_version(minor));
+                // An existing cluster cannot skip a minor version.
+                let suggested = if pins.is_some() { unpackaged.next() } else { unpackaged.next_back() };
+                let hint = match suggested {
+                    Some(minor) if !choice.sources.contains_key(component.as_str()) => {
+                        format!("set `stack.version` to an upstream release, such as \"{minor}\"")
                     }
                     _ => "take the component from Debian packages or from an upstream release".to_owned(),
                 };

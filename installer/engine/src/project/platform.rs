@@ -43,6 +43,13 @@ impl PlatformSpec<'_> {
         })
     }
 
+    /// Like [`Self::stack_version`], for the checks of a blueprint whose cluster may not exist.
+    pub(crate) fn expected_version(self, pins: Option<&Pins>) -> String {
+        let pinned = pins.and_then(|pins| self.pinned_version(pins));
+        let version = self.stack.current_version(self.blueprint.stack.version.as_deref(), pinned);
+        version.unwrap_or(&self.stack.version).to_owned()
+    }
+
     pub(crate) fn pin_stack(self, pins: &mut Pins, version: &str) {
         let name = self.stack.name.clone();
         let digest = self.stack.digest.clone();

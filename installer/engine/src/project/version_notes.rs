@@ -1,7 +1,7 @@
 //! Tells the user of a version that is outdated or untested.
 
 use castrum_artifacts::ResolvedSource;
-use castrum_config::stack::{Stack, release_of};
+use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
 use castrum_planner::lock::{ClusterRecord, Pins};
 use jiff::Timestamp;
@@ -64,7 +64,7 @@ impl PlatformSpec<'_> {
     }
 }
 
-/// Whole lines that say whether `version` of the stack is past its end of life, or newer than every packaged version.
+/// Whole lines that say whether `version` of the stack is past its end of life, or of a later minor version than the default.
 pub fn support_notes(stack: &Stack, version: &str, age: ClusterAge, now: Timestamp) -> String {
     let name = &stack.name;
     let Some(release) = release_of(version) else { return String::new() };
@@ -73,7 +73,7 @@ pub fn support_notes(stack: &Stack, version: &str, age: ClusterAge, now: Timesta
 
     let maintained = stack.upstream.minor_versions.last().filter(|minor| minor.end_of_life >= today);
     let (goal, target) = match (age, maintained) {
-        (ClusterAge::New, Some(newest)) => ("start with a maintained but untested version", &newest.version),
+        (ClusterAge::New, Some(newest)) => ("start with a maintained version", &newest.version),
         _ => ("upgrade", &next),
     };
 
@@ -86,8 +86,9 @@ pub fn support_notes(stack: &Stack, version: &str, age: ClusterAge, now: Timesta
             minor.end_of_life
         ));
     }
-    if let Some(tested) =
-        stack.available_versions().pop().filter(|tested| release_of(tested) < release_of(version))
+    let tested = &stack.version;
+    if stack.is_upstream_version(version)
+        && release_of(tested).is_some_and(|tested| minor_of(&tested) < minor_of(&release))
     {
         notes.push(format!(
             "note: {name} {version} is newer than {tested}, the newest version that Castrum was tested with\n"
@@ -110,10 +111,11 @@ mod tests {
         };
         assert_eq!(notes("1.34.3", "2026-10-27"), "");
         assert!(notes("1.34.3", "2026-10-28").ends_with("set `stack.version` to \"1.35\"\n"));
-        assert!(notes("1.37", "2026-10-28").starts_with("note: kubernetes 1.37 is newer than 1.34.3"));
+        assert_eq!(notes("1.37.9", "2026-10-28"), "");
+        assert!(notes("1.38", "2026-10-28").starts_with("note: kubernetes 1.38 is newer than 1.37"));
         assert!(!notes("1.99.0", "2040-01-01").contains("end of life"));
 
         let first = support_notes(&stack, "1.34.3", ClusterAge::New, "2026-10-28T12:00Z".parse().unwrap());
-        assert!(first.ends_with("untested version, set `stack.version` to \"1.37\"\n"), "{first}");
+        assert!(first.ends_with("maintained version, set `stack.version` to \"1.37\"\n"), "{first}");
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::stack::without_patch;
 use castrum_model::names::{ComponentName, NodeName, ReleaseName};
 use castrum_planner::lock::{
     AppliedConfig, ClusterRecord, ImageKey, LockedChart, LockedComponent, PinRollbackError, Pins,
@@ -297,8 +298,11 @@ async fn pin_newest_components(
     events: &Events,
 ) -> Result<(), Error> {
     let pinned = platform.pinned_version(&record.pins);
-    let newest = platform.stack.newest_version(platform.blueprint.stack.version.as_deref(), pinned);
-    if let Some(newest) = newest {
+    // An upgrade that is not committed keeps its minor version, unless the blueprint names another.
+    let uncommitted = record.pins.emulated_version().and(pinned).map(without_patch);
+    let requested = platform.blueprint.stack.version.as_deref().or(uncommitted);
+    let moves_version = chosen.is_empty() || chosen.iter().any(|name| platform.stack.is_versioned(name));
+    if moves_version && let Some(newest) = platform.stack.newest_version(requested, pinned) {
         let newest = upstream::exact_version(platform, newest, &record.pins).await?;
         move_version(platform, next, &newest, chosen, "upgrade")?;
     }

@@ -111,7 +111,7 @@ fn origin<'a>(stack: &'a Stack, component: &ComponentName, package: &str) -> Ori
         files.find(|file| file.package == package).map(|file| &stack.upstream.projects[&file.project]);
     match project.and_then(|project| project.go_module.as_deref()) {
         Some(module) => Origin::GoModule(module),
-        None if stack.conda_package(&stack.version, package).is_some() => Origin::Conda,
+        None if stack.conda_package(stack.packaged_version(), package).is_some() => Origin::Conda,
         None => Origin::Unknown,
     }
 }
