@@ -144,7 +144,7 @@ def apply(castrum, directory, hosts, settings):
         "name": "bench",
         "sites": {"here": {"provider": "ssh", "settings": {"admin": ["0.0.0.0/0"]}}},
         "groups": {"masters": {"role": "master", "machines": machines[:1]}, "agents": {"role": "agent", "machines": machines[1:]}},
-        "stack": {"name": os.environ.get("CASTRUM_TEST_STACK", "kubernetes"), "settings": settings},
+        "stack": {"name": os.environ.get("CASTRUM_TEST_STACK", "kubernetes"), "version": "1.34.3", "settings": settings},
     }
     blueprint["groups"]["masters"]["openPorts"] = [f"{NODE_PORT}/tcp"]
     if len(hosts) == 1:

@@ -24,7 +24,7 @@ sites: { here: { provider: local } }
 groups:
   masters: { role: master, count: 1 }
   agents: { role: agent, count: 2 }
-stack: { name: kubernetes }
+stack: { name: kubernetes, version: 1.34.3 }
 ";
 const NODES: usize = 3;
 const APP_VALUES: &str =

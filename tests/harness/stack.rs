@@ -148,3 +148,9 @@ pub fn stack() -> Stack {
 pub fn example() -> Stack {
     Stack::read(&castrum_config::stacks::example()).expect("the example stack is valid")
 }
+
+/// The version of the built-in stack that needs only the package registries.
+pub fn packaged_version() -> String {
+    let files = castrum_config::stacks::files("kubernetes").expect("the stack is built in");
+    Stack::read(&files).expect("the stack is valid").packaged_version().to_owned()
+}

@@ -25,13 +25,13 @@ fi
 
 add_row() { rows+=("$(printf '  %-24s %3d min %02d s  %s' "$1" $(($2 / 60)) $(($2 % 60)) "$3")"); }
 
-# Identifies what is tested: the commit, any uncommitted changes, and the choice of providers and stack.
+# Identifies what is tested: the commit, any uncommitted changes, and the choice of providers, stack and upstream mirror.
 fingerprint() {
     {
         git rev-parse HEAD
         git diff --binary HEAD
         git ls-files -z --others --exclude-standard | xargs -0r sha256sum
-        echo "${PROVIDERS:-} ${CASTRUM_TEST_STACK:-}"
+        echo "${PROVIDERS:-} ${CASTRUM_TEST_STACK:-} ${CASTRUM_TEST_UPSTREAM:-}"
     } | sha256sum | cut -d' ' -f1
 }
 

@@ -9,7 +9,7 @@ use castrum_config::blueprint::StackConfig;
 use castrum_software::helm;
 use serde_json::{Value, json};
 
-use super::{RunOutput, RunningProcess, TestCluster, block_on, poll_until, project};
+use super::{RunOutput, RunningProcess, TestCluster, block_on, poll_until, project, test_version};
 
 /// Timeout for a command that may change every node, one after another.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(40);
@@ -28,6 +28,9 @@ impl TestCluster {
         });
         for (group, role, count) in groups {
             blueprint["groups"][group] = json!({ "role": role, "count": count });
+        }
+        if let Some(version) = test_version() {
+            blueprint["stack"]["version"] = json!(version);
         }
         // The absolute path of a stack directory, so that an edit of the stack needs no new build.
         if let Ok(stack) = std::env::var("CASTRUM_TEST_STACK") {

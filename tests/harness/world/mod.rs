@@ -15,6 +15,7 @@ mod scenarios;
 mod site;
 mod slots;
 mod stack;
+mod upstream;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -36,6 +37,7 @@ pub use site::block_on;
 use slots::ClusterSlot;
 pub use stack::ETCDCTL;
 pub use stack::write_example;
+pub use upstream::{UpstreamMirror, test_version, with_test_version};
 
 /// The parent of all test project directories. A later run uses it to find the leftovers of killed runs.
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
@@ -58,6 +60,8 @@ pub const SMALL: &[(&str, &str, u32)] =
 pub struct TestCluster {
     /// Additional environment variables for `castrum`.
     pub environment: BTreeMap<String, String>,
+    /// The source of upstream's releases.
+    pub upstream: Option<UpstreamMirror>,
     /// The full name of the test that owns the cluster.
     test: String,
     dir: PathBuf,
@@ -120,7 +124,8 @@ impl TestCluster {
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
         let test = std::thread::current().name().expect("a test thread has the test's name").to_owned();
-        Self { environment: BTreeMap::new(), test, nodes: nodes.collect(), dir, _slot: slot }
+        let upstream = upstream::upstream_directory().map(UpstreamMirror::new);
+        Self { environment: BTreeMap::new(), upstream, test, nodes: nodes.collect(), dir, _slot: slot }
     }
 
     /// The names of all declared nodes.
@@ -159,7 +164,7 @@ impl TestCluster {
     /// artifact cache.
     pub fn castrum_in(&self, dir: &Path) -> Command {
         let mut command = castrum(dir, &self.dir.join("config"));
-        command.envs(&self.environment);
+        command.envs(self.upstream_environment()).envs(&self.environment);
         command
     }
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::TestCluster;
+use super::{TestCluster, test_version};
 
 /// Writes the example stack to the directory `stack` of a project.
 pub fn write_example(project: &Path) {
@@ -18,8 +18,9 @@ impl TestCluster {
     /// Replaces the example stack with Kubernetes, and adds timeouts that a busy machine can meet.
     pub fn use_kubernetes(&self) {
         let name = std::env::var("CASTRUM_TEST_STACK").unwrap_or_else(|_| "kubernetes".to_owned());
+        let version = test_version().map_or_default(|version| format!(", version: {version}"));
         let limits = "rollout: { minReady: 3s }\ntimeouts: { boot: 10m, ready: 8m, heartbeat: 2m }";
-        self.edit("stack: { name: ./stack", &format!("{limits}\nstack: {{ name: {name}"));
+        self.edit("stack: { name: ./stack", &format!("{limits}\nstack: {{ name: {name}{version}"));
     }
 
     /// Adds fields, such as `settings: { ... }`, to the blueprint's `stack`.

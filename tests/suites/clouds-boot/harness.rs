@@ -220,6 +220,9 @@ fn example_project(account: &Account) -> TestCluster {
         world.set(&format!("groups.{group}.count"), json!(1));
     }
     world.set("timeouts", json!({ "boot": "10m", "ready": "8m", "heartbeat": "2m" }));
+    if let Some(version) = crate::world::test_version() {
+        world.set("stack.version", json!(version));
+    }
     if let Ok(stack) = std::env::var("CASTRUM_TEST_STACK") {
         world.set("stack.name", json!(stack));
     }

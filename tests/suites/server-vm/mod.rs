@@ -16,7 +16,8 @@ const RESTRICTION: &str = "kernel.apparmor_restrict_unprivileged_unconfined";
 #[test]
 fn one_server_runs_a_confined_app_and_its_database() {
     let Some(_testbed) = Testbed::enter("--uplink") else { return };
-    let world = TestCluster::with_blueprint("server", include_str!("cluster.yaml"));
+    let world =
+        TestCluster::with_blueprint("server", &crate::world::with_test_version(include_str!("cluster.yaml")));
 
     run_scenarios(
         "server",

@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 
 use super::internet::Internet;
 use super::stock_host;
-use crate::world::{APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster, castrum_binary};
+use crate::world::{
+    APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster, castrum_binary, with_test_version,
+};
 
 const TUTORIAL: &str = include_str!("../../../docs/first-server.md");
 const README: &str = include_str!("../../../README.md");
@@ -50,6 +52,7 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
     let written: Vec<_> = written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     assert_eq!(written, blueprint.lines().take(6).collect::<Vec<_>>());
 
+    let blueprint = with_test_version(&blueprint);
     world.write("cluster.yaml", &blueprint);
     let apply = apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}"));
     let refused = run_in_terminal(world, &apply);
@@ -73,7 +76,10 @@ fn run_in_terminal(world: &TestCluster, commands: &str) -> RunOutput {
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"echo yes | PATH="${1%/*}:$PATH" script --quiet --return --command "$0" /dev/null"#]);
     shell.arg(commands).arg(castrum_binary()).current_dir(world.dir());
-    shell.envs(&world.environment).env_remove("CASTRUM_BACKUP_CREDENTIALS");
+    shell
+        .envs(world.upstream_environment())
+        .envs(&world.environment)
+        .env_remove("CASTRUM_BACKUP_CREDENTIALS");
     shell.env("XDG_CONFIG_HOME", world.dir().join("config")).env("SHELL", "/bin/sh").env("TERM", "dumb");
 
     RunningProcess::start(shell, world.dir()).wait(APPLY_TIMEOUT)

@@ -59,6 +59,7 @@ fn bundle_installs_everything_without_a_network() {
     for (variable, name) in [("XDG_CACHE_HOME", "cache"), ("CASTRUM_IMAGE_CACHE", "node-images")] {
         world.environment.insert(variable.to_owned(), world.dir().join(name).display().to_string());
     }
+    world.upstream = None;
     world.isolate_network();
     run_scenarios("bundle", &world, SCENARIOS);
 }

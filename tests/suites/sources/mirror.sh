@@ -29,22 +29,22 @@ for program in kube-{apiserver,controller-manager,proxy,scheduler} kubectl kubel
     sha256sum "$program" | head -c 64 >"$program.sha256"
 done
 
-enter containerd/v2.3.5
-publish containerd-static-2.3.5-linux-amd64.tar.gz{,.sha256sum} -C "$usr" bin/{containerd,containerd-shim-runc-v2,ctr}
+enter containerd/v2.3.9
+publish containerd-static-2.3.9-linux-amd64.tar.gz{,.sha256sum} -C "$usr" bin/{containerd,containerd-shim-runc-v2,ctr}
 
-enter cni-plugins/v1.9.1
-publish cni-plugins-linux-amd64-v1.9.1.tgz{,.sha256} -C "$usr/lib/cni" .
+enter cni-plugins/v1.10.0
+publish cni-plugins-linux-amd64-v1.10.0.tgz{,.sha256} -C "$usr/lib/cni" .
 
-enter coredns/v1.14.7
-publish coredns_1.14.7_linux_amd64.tgz{,.sha256} -C "$(directory_of coredns)" coredns
+enter coredns/v1.15.0
+publish coredns_1.15.0_linux_amd64.tgz{,.sha256} -C "$(directory_of coredns)" coredns
 
 enter crane/v0.21.6
 publish go-containerregistry_Linux_x86_64.tar.gz checksums.txt -C "$(directory_of crane)" crane
 
-enter traefik/v3.7.14
-publish traefik_v3.7.14_{linux_amd64.tar.gz,checksums.txt} -C "$(directory_of traefik)" traefik
+enter traefik/v3.7.23
+publish traefik_v3.7.23_{linux_amd64.tar.gz,checksums.txt} -C "$(directory_of traefik)" traefik
 
-for version in 3.5.32 3.6.14; do
+for version in 3.5.32 3.6.18; do
     enter "etcd/v$version"
     name=etcd-v$version-linux-amd64
     publish "$name.tar.gz" SHA256SUMS -C "$usr/bin" --transform "s,^,$name/," etcd etcdctl etcdutl
@@ -53,7 +53,7 @@ for version in 3.5.32 3.6.14; do
 done
 
 # Upstream's runc is static. Debian's needs the node's libseccomp, which Castrum would refuse, so a script carries it.
-enter runc/v1.4.3
+enter runc/v1.4.5
 cat - "$usr/sbin/runc" >runc.amd64 <<'SCRIPT'
 #!/bin/sh
 [ -e /opt/runc ] || { tail -n +4 "$0" >/opt/runc.$$ && chmod +x /opt/runc.$$ && mv /opt/runc.$$ /opt/runc; }

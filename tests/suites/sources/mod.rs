@@ -1,19 +1,16 @@
 //! Clusters whose programs come from upstream's releases, or whose packages Debian has removed. `make test-sources` runs these tests.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::Command;
 
+use castrum_tests::stack::packaged_version;
 use serde_json::{Value, json};
 
 use crate::kubernetes::{apply, await_ready_nodes, printed, workloads};
 use crate::world::{
-    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios,
+    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, UpstreamMirror, run_scenarios,
     scenario, setup, teardown,
 };
-
-const PROJECTS: [&str; 8] =
-    ["cni-plugins", "containerd", "coredns", "crane", "etcd", "kubernetes", "runc", "traefik"];
 
 #[test]
 fn upstream_releases_upgrade_a_packaged_cluster_and_create_a_new_one() {
@@ -34,29 +31,13 @@ fn upstream_releases_upgrade_a_packaged_cluster_and_create_a_new_one() {
         scenario("new workloads", &assert_workloads_run_on_containerd_2),
         teardown("second destroy", &TestCluster::destroy_ok),
     ];
-    let world =
+    let mut world =
         TestCluster::kubernetes("upstream", &[("masters", "master", 1), ("public", "public-agent", 1)]);
     world.set("groups.masters.schedulable", json!(true));
     world.set("sites.here.os", json!("debian-13"));
-    let _server = serve_mirror(&world);
+    world.set("stack.version", json!(packaged_version()));
+    world.upstream = Some(UpstreamMirror::new(world.dir().join("mirror")));
     run_scenarios("upstream", &world, SCENARIOS);
-}
-
-fn serve_mirror(world: &TestCluster) -> RunningProcess {
-    let address =
-        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).expect("a port");
-    let mut command = Command::new("python3");
-    command.args(["-m", "http.server", "--bind=127.0.0.1", &address.port().to_string(), "--directory"]);
-    command.arg(world.dir().join("mirror"));
-    let server = RunningProcess::start(command, world.dir());
-    poll_until(SETTLE_TIMEOUT, "the mirror", || {
-        TcpStream::connect(address).map_err(|error| error.to_string())
-    });
-
-    for project in PROJECTS {
-        world.set(&format!("stack.mirrors.{project}"), json!(format!("http://{address}/{project}")));
-    }
-    server
 }
 
 fn fill_mirror(world: &TestCluster) {
@@ -89,8 +70,8 @@ fn upgrade_kubernetes(world: &TestCluster) {
 
 fn commit_upgrades_the_nodes_and_then_etcd(world: &TestCluster) {
     let ran = world.run_ok(&["apply", "--commit", "--yes"]);
-    assert!(printed(&ran, "created backup") && printed(&ran, "3.5.32 -> 3.6.14"), "{}", ran.tail());
-    assert_has_package(world, "pkg:golang/go.etcd.io/etcd/v3@v3.6.14");
+    assert!(printed(&ran, "created backup") && printed(&ran, "3.5.32 -> 3.6.18"), "{}", ran.tail());
+    assert_has_package(world, "pkg:golang/go.etcd.io/etcd/v3@v3.6.18");
 }
 
 fn assert_workloads_run_on_containerd_2(world: &TestCluster) {

@@ -26,7 +26,11 @@ fn kubernetes_on_a_powered_off_server_runs_postgresql_and_enforces_limits() {
     let Some(testbed) = Testbed::enter("--uplink --dhcp r1,cpus=2,memory=3072,uefi,disks=16G") else {
         return;
     };
-    let world = metal_project(&testbed, "kubernetes", include_str!("kubernetes.yaml"));
+    let world = metal_project(
+        &testbed,
+        "kubernetes",
+        &crate::world::with_test_version(include_str!("kubernetes.yaml")),
+    );
     assert_eq!(testbed.shell("virsh list --name"), "", "the server is already on");
 
     run_scenarios(

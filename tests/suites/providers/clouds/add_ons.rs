@@ -43,6 +43,7 @@ pub async fn add_ons_get_their_configuration_from_the_site(account: &Account) {
         "name": "add-ons",
         "sites": { "cloud": { "provider": cloud.name(), "settings": settings } },
         "groups": { "masters": { "role": "master", "count": 1 }, "agents": { "role": "agent", "count": 1 } },
+        "stack": { "version": castrum_tests::stack::packaged_version() },
         "software": software,
     });
     if let Some(identity) = existing_identity(*cloud) {

@@ -93,8 +93,9 @@ pub async fn preview_of_the_example_calls_no_api(account: &Account) {
     let before = account.inventory().await;
     let (head, tail) = example_without_sites(account.cloud);
     let sites = json!({ "cloud": { "provider": account.cloud.name(), "settings": account.settings } });
+    let packaged = format!("kubernetes, version: {}", castrum_tests::stack::packaged_version());
     let base =
-        format!("{head}\nsites: {sites}\n{tail}").replace(castrum_tests::stack::EXAMPLE_DIR, "kubernetes");
+        format!("{head}\nsites: {sites}\n{tail}").replace(castrum_tests::stack::EXAMPLE_DIR, &packaged);
     let dir = tempfile::tempdir().unwrap();
     let blueprint = dir.path().join("cluster.yaml");
     fs::write(&blueprint, &base).unwrap();
@@ -117,7 +118,7 @@ pub async fn subnet_in_the_pod_range_is_refused_before_anything_is_created(accou
         "name": "overlap",
         "sites": { "cloud": { "provider": account.cloud.name(), "settings": settings } },
         "groups": { "masters": { "role": "master", "count": 1, "schedulable": true } },
-        "stack": { "settings": { "pod-network": { "podCidr": "10.76.0.0/14" } } },
+        "stack": { "version": castrum_tests::stack::packaged_version(), "settings": { "pod-network": { "podCidr": "10.76.0.0/14" } } },
     });
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cluster.yaml"), format!("{blueprint:#}")).unwrap();
