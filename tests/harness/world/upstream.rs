@@ -27,9 +27,13 @@ pub fn test_version() -> Option<String> {
     upstream_directory().is_none().then(packaged_version)
 }
 
-/// Adds [`test_version`] to a YAML blueprint whose `stack` is a block, or is missing.
+/// Adds [`test_version`] to a YAML blueprint.
 pub fn with_test_version(blueprint: &str) -> String {
     let Some(version) = test_version() else { return blueprint.to_owned() };
+    if let Some((before, after)) = blueprint.split_once("\nstack: {") {
+        return format!("{before}\nstack: {{ version: {version},{after}");
+    }
+
     let (before, after) = blueprint.split_once("\nstack:\n").unwrap_or((blueprint.trim_end(), ""));
     format!("{before}\nstack:\n  version: {version}\n{after}")
 }
