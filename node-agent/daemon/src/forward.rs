@@ -1,7 +1,7 @@
 //! `castrum-agent forward`: carries the CLI's connections to ports on loopback, for hosts whose SSH server forwards none.
 //!
 //! It speaks HTTP/2 on standard input and output, with one `CONNECT` request for each connection. So any number of
-//! connections take up only one of the server's `MaxSessions`.
+//! connections use only one of the server's `MaxSessions`.
 
 use std::convert::Infallible;
 use std::io;

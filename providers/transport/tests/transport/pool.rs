@@ -78,8 +78,8 @@ async fn open_connection_serves_only_callers_that_trust_its_host_key_and_have_it
     let other = KeyPair::new(server.path("other"), "ed25519", "");
     let mismatch = run(&pool, &with_policy(HostKeyPolicy::Pinned(vec![other.public()]))).await.unwrap_err();
     assert!(matches!(mismatch, SshError::HostKeyMismatch { .. }), "{mismatch}");
-    let stranger = Route::direct(server.target(), Auth::default().with_key(other.private()), server.pinned());
-    assert_eq!(run(&pool, &stranger).await.unwrap_err().kind(), SshErrorKind::Refused);
+    let by_other = Route::direct(server.target(), Auth::default().with_key(other.private()), server.pinned());
+    assert_eq!(run(&pool, &by_other).await.unwrap_err().kind(), SshErrorKind::Refused);
 
     run(&pool, &route(&server)).await.unwrap();
     assert_eq!(server.logins(), 1);
