@@ -25,7 +25,7 @@ impl CrashLoop {
 /// The crash loops on reachable nodes, except those that an unhealthy dependency on the same node explains.
 pub fn crash_loops(desired: &Desired, observed: &Observed, now: Timestamp) -> Vec<CrashLoop> {
     let mut found = Vec::new();
-    for (node, declared) in &desired.nodes {
+    for (node, declared) in desired.nodes.iter() {
         let Some(heartbeat) = observed.recent_heartbeat(node, &desired.limits, now) else { continue };
         let components = &heartbeat.status.components;
         let is_unhealthy = |name| components.get(name).is_some_and(|status| status.phase != Phase::Healthy);
