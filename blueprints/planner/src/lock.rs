@@ -17,6 +17,8 @@ mod state;
 mod unattended;
 mod upgrade;
 
+use std::sync::Arc;
+
 use castrum_model::names::{ClusterId, ClusterName};
 use castrum_model::wire::StateCopy;
 use serde::{Deserialize, Serialize};
@@ -62,7 +64,22 @@ pub struct ClusterRecord {
     /// The short digests of the most recent earlier versions of the state file, oldest first.
     #[serde(default)]
     pub ancestors: Vec<String>,
+    #[serde(skip)]
+    stored: StoredText,
 }
+
+/// The text from which a record was parsed. Another version of Castrum may serialize the same record differently, and the
+/// masters and the `ancestors` know a version by the bytes that were stored. Comparisons of records ignore the text.
+#[derive(derive_more::Debug, Clone, Default)]
+struct StoredText(#[debug(skip)] Option<Arc<str>>);
+
+impl PartialEq for StoredText {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for StoredText {}
 
 impl ClusterRecord {
     pub fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
@@ -73,6 +90,7 @@ impl ClusterRecord {
             pins,
             state: ClusterState::default(),
             ancestors: Vec::new(),
+            stored: StoredText::default(),
         }
     }
 
@@ -86,15 +104,25 @@ impl ClusterRecord {
         self.state.apply(StateChange::Reset);
     }
 
-    /// Serializes the file as indented JSON in a stable order, so that diffs are small.
+    /// Serializes the file as indented JSON in a stable order, so that diffs are small. A record that has not changed since
+    /// it was parsed keeps its text.
     pub fn to_text(&self) -> String {
-        serde_json::to_string_pretty(self).expect("a lock is plain data") + "\n"
+        let text = serde_json::to_string_pretty(self).expect("a lock is plain data") + "\n";
+        match self.stored.0.as_deref() {
+            Some(stored) if stored != text && self.is_content_of(stored) => stored.to_owned(),
+            _ => text,
+        }
     }
 
     pub fn from_text(text: &str) -> Result<Self, LockError> {
         let unreadable = |error: serde_json::Error| LockError::Unreadable(error.to_string());
         serde_json::from_str::<Header>(text).map_err(unreadable)?.check()?;
-        serde_json::from_str(text).map_err(unreadable)
+        let record = serde_json::from_str(text).map_err(unreadable)?;
+        Ok(Self { stored: StoredText(Some(text.into())), ..record })
+    }
+
+    fn is_content_of(&self, text: &str) -> bool {
+        Self::from_text(text).is_ok_and(|record| record == *self)
     }
 
     /// Returns the next version of this record, with the pins and the state of `next`.
@@ -102,7 +130,7 @@ impl ClusterRecord {
     pub fn followed_by(&self, next: Self) -> Self {
         let mut ancestors = self.ancestors[self.ancestors.len().saturating_sub(MAX_ANCESTORS - 1)..].to_vec();
         ancestors.push(self.to_copy().digest().short().to_owned());
-        Self { serial: self.serial + 1, ancestors, ..next }
+        Self { serial: self.serial + 1, ancestors, stored: StoredText::default(), ..next }
     }
 
     /// Whether `copy` is this version or an earlier one. A serial alone cannot tell, because two directories may each
@@ -111,7 +139,7 @@ impl ClusterRecord {
         let digest = copy.digest();
         self.serial.saturating_sub(copy.serial) > self.ancestors.len() as u64
             || self.ancestors.iter().any(|ancestor| ancestor == digest.short())
-            || self.to_copy() == *copy
+            || (self.serial == copy.serial && self.is_content_of(&copy.text))
     }
 
     /// The form in which the masters store the record.
