@@ -1,5 +1,8 @@
 //! Everything that an `apply` has read from its machine, except the credentials of providers. `watch` restores a [`Context`]
-//! from it. The format has no version, because only the same version of Castrum may act on it.
+//! from it. A later version of Castrum reads it too, but only the same version may change the cluster by it.
+
+mod stored;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -43,10 +46,13 @@ pub(crate) struct Applied {
     pub(super) local_master: Option<NodeName>,
 }
 
+/// The names of the fields are part of the stored format.
 #[serde_as]
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AppliedInputs {
+    #[serde_as(as = "stored::Blueprint")]
     blueprint: Blueprint,
+    #[serde_as(as = "BTreeMap<_, stored::Variable>")]
     variables: BTreeMap<String, Variable>,
     stack_files: StackFiles,
     add_ons: BTreeMap<String, AddOn>,
@@ -75,7 +81,7 @@ impl AppliedInputs {
             for (name, chart) in charts {
                 inputs.add_release(context, name, chart);
             }
-        } else if let Ok(Some((_, earlier))) = Self::read(&context.project, &pins.cluster_id) {
+        } else if let Some((_, earlier)) = Self::read(&context.project, &pins.cluster_id)? {
             inputs.blueprint.software = earlier.blueprint.software;
             inputs.charts = earlier.charts;
             inputs.secrets = earlier.secrets;
@@ -115,22 +121,15 @@ impl AppliedInputs {
 
     /// Returns the number of the stored inputs, which stays the same if they have not changed.
     pub(crate) fn write(&self, project: &Project, cluster: &ClusterId) -> Result<u64, Error> {
-        let json = Zeroizing::new(serde_json::to_vec(self).with_class(ErrorClass::Other)?);
+        let json = Zeroizing::new(upgrade::to_json(self).with_class(ErrorClass::Other)?);
         Ok(project.write_inputs(cluster, &json)?)
     }
 
     fn read(project: &Project, cluster: &ClusterId) -> Result<Option<(u64, Self)>, Error> {
         let Some(stored) = project.read_inputs(cluster)? else { return Ok(None) };
-        // The parser's message could quote a secret.
-        let unreadable = |_| {
-            Error::refused("another build of Castrum stored the inputs of the last `apply`")
-                .hint(SAME_VERSION_HINT)
-        };
-        Ok(Some((stored.number, serde_json::from_slice(&stored.plaintext).map_err(unreadable)?)))
+        Ok(Some((stored.number, upgrade::parse(&stored.plaintext)?)))
     }
 }
-
-pub(crate) const SAME_VERSION_HINT: &str = "run `castrum watch` with the programs that ran that `apply`";
 
 /// Where a cluster's state is. Nothing else of a project is needed to find the cluster's applied inputs.
 pub struct StateLocation {
@@ -195,8 +194,7 @@ impl StateLocation {
     pub fn load(&self) -> Result<Context, Error> {
         let project = self.project(None)?;
         let record = existing_state(&project)?;
-        let read = AppliedInputs::read(&project, &record.pins.cluster_id);
-        let Some((number, inputs)) = read.map_err(|error| other_version(&record).unwrap_or(error))? else {
+        let Some((number, inputs)) = AppliedInputs::read(&project, &record.pins.cluster_id)? else {
             let text = format!(
                 "the inputs of the last `apply` in `{}` are missing or altered",
                 project.inputs_path().display()
@@ -251,5 +249,6 @@ pub(crate) fn other_version(record: &ClusterRecord) -> Option<Error> {
     let text = format!(
         "Castrum {applied} ran the last `apply`, so this version, {CASTRUM_VERSION}, changes nothing"
     );
-    (applied != CASTRUM_VERSION).then(|| Error::refused(text).hint(SAME_VERSION_HINT))
+    let hint = "run `castrum watch` with the programs that ran that `apply`";
+    (applied != CASTRUM_VERSION).then(|| Error::refused(text).hint(hint))
 }
