@@ -1,11 +1,12 @@
 //! The local content-addressed cache. A file is stored under its sha256 only after its content is verified.
 //!
 //! ```text
-//! blobs/<sha256>      complete, verified packages, archives and bundles
-//! recipes/<sha256>    digest and size of the bundle built from the inputs with this digest
-//! results/<sha256>    as JSON, a result that is slow to compute from the inputs with this digest
-//! programs/<sha256>/  programs extracted from the blob with this digest, to run on this machine
-//! staging/<random>/   work in progress, locked by its process; the next run removes it if unlocked
+//! blobs/<sha256>        complete, verified packages, archives and bundles
+//! recipes/<sha256>      digest and size of the bundle built from the inputs with this digest
+//! results/<sha256>      as JSON, a result that is slow to compute from the inputs with this digest
+//! programs/<sha256>/    programs extracted from the blob with this digest, to run on this machine
+//! substitutes/<sha256>  digest of a blob that may be used while this one is missing
+//! staging/<random>/     work in progress, locked by its process; the next run removes it if unlocked
 //! ```
 
 use std::env;
@@ -34,7 +35,7 @@ impl Cache {
     /// Opens or creates the cache in `root`, and removes staging directories left by killed runs.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self> {
         let cache = Self { root: root.into() };
-        for dir in ["blobs", "recipes", "results", "staging"] {
+        for dir in ["blobs", "recipes", "results", "staging", "substitutes"] {
             let path = cache.root.join(dir);
             fs::create_dir_all(&path).map_err(ArtifactError::file("create", &path))?;
         }
@@ -154,6 +155,20 @@ impl Cache {
         let path = self.blob_path(&digest);
         atomic::persist(staged, &path).map_err(ArtifactError::file("write", &path))?;
         Ok(Blob { digest, size })
+    }
+
+    /// Records that the blob `substitute`, such as another build of a program, may be used while `wanted` is not cached.
+    pub fn set_substitute(&self, wanted: &Digest, substitute: &Digest) -> Result<()> {
+        self.write_record("substitutes", wanted, substitute.as_str())
+    }
+
+    /// The cached substitute for `wanted`; `None` if there is none, or if `wanted` itself is cached.
+    pub fn substitute(&self, wanted: &Digest) -> Option<Digest> {
+        if self.blob(wanted).is_some() {
+            return None;
+        }
+        let text = fs::read_to_string(self.root.join("substitutes").join(wanted.as_str())).ok()?;
+        Some(self.blob(&text.trim_end().parse().ok()?)?.digest)
     }
 
     /// Returns the bundle cached under `cache_key` if its blob still exists and has the recorded size.

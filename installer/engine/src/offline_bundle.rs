@@ -6,20 +6,21 @@
 mod create;
 mod file;
 mod images;
+mod programs;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufReader, Seek as _};
 use std::path::Path;
 
-use castrum_artifacts::{Cache, digest_of};
+use castrum_artifacts::{ArtifactSpec, Cache, digest_of};
 use castrum_config::blueprint::{Blueprint, Site};
 use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
 use castrum_model::os::Architecture;
 use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
 use castrum_software::sources::{Location, satisfies};
-use castrum_software::{helm, kustomize};
 use castrum_state::events::Events;
 use castrum_state::text::{chain, clean};
 use itertools::Itertools;
@@ -68,6 +69,10 @@ impl BundleInfo {
 }
 
 impl BundleIndex {
+    fn is_of_other_version(&self) -> bool {
+        self.castrum_version != CASTRUM_VERSION
+    }
+
     fn contents(&self) -> Vec<BundleContent> {
         let blobs_of = |parts: &[LockedComponent]| -> Vec<Digest> {
             let builds = parts.iter().flat_map(LockedComponent::builds);
@@ -137,7 +142,13 @@ impl OfflineBundle {
             .map_err(unreadable(path))?;
         select_pins(context, &mut index)?;
         input.seek(io::SeekFrom::Start(first_blob)).map_err(unreadable(path))?;
-        import(&mut input, &index, &cache()?).map_err(unreadable(path))?;
+        let cache = cache()?;
+        import(&mut input, &index, &cache).map_err(unreadable(path))?;
+
+        programs::substitute_tools(&cache, &index)?;
+        if index.is_of_other_version() {
+            Box::pin(programs::use_installed(context, &cache, &mut index)).await?;
+        }
 
         let software = Software::load(context, index.software.clone()).await?;
         let recipes = software.recipes_of_chosen(&context.blueprint, &BTreeSet::new())?;
@@ -212,15 +223,6 @@ fn import(input: &mut BufReader<File>, index: &BundleIndex, cache: &Cache) -> io
 /// Fails unless the bundle has the blueprint's stack, node image and remote charts. Drops the pins that it does not use.
 fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> {
     let platform = context.platform();
-    let has_helm = context.stack.kubernetes().is_none() || index.helm == Some(helm::package().sha256);
-    if index.castrum_version != CASTRUM_VERSION || !has_helm {
-        return Err(Error::refused(format!(
-            "another build of Castrum ({}) created the bundle",
-            clean(&index.castrum_version)
-        ))
-        .hint("create and apply a bundle with the same `castrum` binary"));
-    }
-
     let mut pins = context.record_or_new()?.pins;
     pins.stack = Some(index.stack.clone());
     let version = platform.stack_version(&pins)?;
@@ -229,14 +231,18 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     }
     index.stack.digest = context.stack.digest.clone();
 
-    let sources = platform.bundle_sources(&pins)?;
+    let takes_installed_programs = index.is_of_other_version();
+    let must_be_bundled = |spec: &ArtifactSpec| !takes_installed_programs || spec.program().is_none();
+    let mut sources = platform.bundle_sources(&pins)?;
+    sources.retain(|_, spec| must_be_bundled(spec));
     index.components.retain(|name, _| sources.contains_key(name));
     for (name, spec) in &sources {
         if index.components.get(name).is_none_or(|locked| locked.source != Some(spec.digest())) {
             return Err(not_covered(&format!("the component `{name}`")));
         }
     }
-    for (architecture, sources) in platform.variant_sources(&pins)? {
+    for (architecture, mut sources) in platform.variant_sources(&pins)? {
+        sources.retain(|_, spec| must_be_bundled(spec));
         if let Some(name) =
             sources.keys().find(|name| !index.components[*name].variants.contains_key(&architecture))
         {
@@ -251,7 +257,10 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     if let Some(error) = sites_without_image(&context.blueprint).next() {
         return Err(error);
     }
-    if has_kustomization(context) && index.kustomize != Some(kustomize::package().sha256) {
+    if context.stack.kubernetes().is_some() && index.helm.is_none() {
+        return Err(not_covered("Helm"));
+    }
+    if has_kustomization(context) && index.kustomize.is_none() {
         return Err(not_covered("the program that builds kustomizations"));
     }
 
@@ -363,12 +372,16 @@ fn open(path: &Path) -> Result<BufReader<File>, Error> {
 }
 
 fn unreadable(path: &Path) -> impl Fn(io::Error) -> Error {
-    move |error| {
-        if error.kind() != io::ErrorKind::InvalidData {
-            return Error::other(format!("cannot load the bundle `{}`: {error}", path.display()));
-        }
-        Error::refused(format!("`{}` is not an intact bundle: {error}", path.display()))
-            .hint("copy the file again, or create it again with `castrum bundle create`")
+    let path = path.display();
+    move |error| match error.kind() {
+        io::ErrorKind::InvalidData => Error::refused(format!("`{path}` is not an intact bundle: {error}"))
+            .hint("copy the file again, or create it again with `castrum bundle create`"),
+        io::ErrorKind::Unsupported => Error::refused(format!(
+            "a newer version of Castrum created `{path}`: {}",
+            clean(&error.to_string())
+        ))
+        .hint("upgrade Castrum, or create the bundle with this version"),
+        _ => Error::other(format!("cannot load the bundle `{path}`: {error}")),
     }
 }
 

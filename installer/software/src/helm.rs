@@ -50,7 +50,10 @@ pub(crate) async fn install(
     let platform = OperatorPlatform::CURRENT;
     let name = tool.name();
     let found = if platform.runs_conda_packages() {
-        conda_program(cache, stack.channel.as_deref(), package, &format!("bin/{name}")).await
+        // The offline bundle of another version of Castrum may have brought another build.
+        let sha256 = cache.substitute(&package.sha256).unwrap_or_else(|| package.sha256.clone());
+        let package = CondaPackage { sha256, file: package.file.clone() };
+        conda_program(cache, stack.channel.as_deref(), &package, &format!("bin/{name}")).await
     } else {
         Box::pin(tool.install(cache, version, platform, &stack.mirrors)).await
     };

@@ -61,6 +61,8 @@ mod keyring {
 
 #[path = "../../../installer/engine/src/offline_bundle/file.rs"]
 mod offline_bundle;
+#[path = "../../../installer/engine/src/offline_bundle/upgrade.rs"]
+mod upgrade;
 
 use std::io::Error;
 use std::path::Path;

@@ -8,6 +8,7 @@ use castrum_planner::change::update_replacement_marks;
 use castrum_planner::desired::Desired;
 use castrum_planner::firewall::revoked_admin_access;
 use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::observed::Observed;
 use castrum_planner::wireguard;
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
@@ -330,11 +331,16 @@ async fn observe(
         notifier.note(&rebuild_warning(&current));
     }
 
-    let skip_lost = async |engine: &Engine, desired: &Desired| {
+    // A bundle gives a new cluster a record, but that cluster has no resources. An unreachable `ssh` host would count as one.
+    let is_new = intent.options.bundle.is_some() && context.record()?.is_none();
+    let observe_sites = async |engine: &Engine, desired: &Desired| {
+        if is_new {
+            return Observed { taken_at: engine.clock.now(), ..Observed::default() };
+        }
         engine.observe(&Desired { confirmed_lost: intent.confirmed_lost.clone(), ..desired.clone() }).await
     };
     let current = record.is_some().then_some(current);
-    let mut preview = Box::pin(preview_with(context, notifier, current, skip_lost)).await?;
+    let mut preview = Box::pin(preview_with(context, notifier, current, observe_sites)).await?;
     preview.refuse_abandoned_machines(&context.project)?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
     if !intent.state_changes.contains(&StateChange::ClearMembers)

@@ -1,7 +1,7 @@
 //! The file format of an offline bundle: an uncompressed tar archive with these entries, in this order.
 //!
 //! ```text
-//! index.json        the pins, and the digest and size of every blob
+//! index.json        the format number, the pins, and the digest and size of every blob
 //! index.json.sig    an Ed25519 signature of the index, as `ssh-keygen -Y sign -n castrum-bundle` writes it
 //! blobs/<sha256>    in order of digest
 //! ```
@@ -23,6 +23,8 @@ use russh::keys::{Algorithm, HashAlg, PrivateKey, PublicKey};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tar::{EntryType, Header};
+
+use super::upgrade;
 
 const INDEX: &str = "index.json";
 const SIGNATURE: &str = "index.json.sig";
@@ -87,7 +89,7 @@ pub(super) fn write<R: Read>(
     key: &PrivateKey,
     open: impl Fn(&Digest) -> io::Result<R>,
 ) -> io::Result<()> {
-    let text = serde_json::to_string_pretty(index)?;
+    let text = upgrade::to_text(index)?;
     let signature = key.sign(NAMESPACE, HashAlg::Sha512, text.as_bytes()).map_err(io::Error::other)?;
     for (name, content) in [(INDEX, text), (SIGNATURE, encode(&signature).map_err(io::Error::other)?)] {
         let size = content.len() as u64;
@@ -112,9 +114,7 @@ pub(super) fn read_index(input: &mut impl Read) -> io::Result<(BundleIndex, Publ
     let armored = read_entry(input, SIGNATURE)?;
     let signer = verify(&text, &armored)
         .ok_or_else(|| invalid("the signature does not match the index".to_owned()))?;
-    let index = serde_json::from_slice(&text)
-        .map_err(|error| invalid(format!("another version of Castrum wrote the index: {error}")))?;
-    Ok((index, signer))
+    Ok((upgrade::parse(&text)?, signer))
 }
 
 /// Reads and verifies the rest of the file. `consume` gets the expected digest and the content of each blob, and returns
