@@ -19,7 +19,7 @@ export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 OIDC_VERSION := 9.17.0
 export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
 export CASTRUM_PROMTOOL := $(abspath $(TARGET)/promtool/promtool)
-OLD_VERSION := $(abspath $(TARGET)/castrum-0.1.0)
+OLD_VERSION := $(abspath $(TARGET)/castrum-0.2.0)
 export CASTRUM_OLD_BIN := $(OLD_VERSION)/castrum
 export CASTRUM_CONFORMANCE := $(abspath $(TARGET)/conformance)
 
