@@ -284,6 +284,21 @@ mod tests {
         Search::new(serde_json::from_value(query)?)?.run(root.path(), limits)
     }
 
+    #[test]
+    fn logs_of_an_earlier_release_are_found() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../../tests/samples/0.2.0/servers/nodes/servers-1/logs");
+        let find = |query: Value| {
+            let search = Search::new(serde_json::from_value(query).unwrap()).unwrap();
+            search.run(&root, Limits::NONE).unwrap().items
+        };
+
+        let of_pods = find(json!({ "namespace": "default" }));
+        assert_eq!(of_pods[0].message, "serving the notes");
+        assert_eq!(of_pods[0].stream.as_deref(), Some("stdout"));
+        assert!(!find(json!({ "node": "agents-1", "component": "wireguard" })).is_empty());
+    }
+
     fn messages(query: Value) -> Vec<String> {
         search(query, Limits::NONE).unwrap().items.into_iter().map(|line| line.message).collect()
     }

@@ -269,3 +269,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn lease_of_an_earlier_release_names_its_holder_and_its_files() {
+    let sample = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/samples/0.2.0/bucket");
+    let read = |name: &str| std::fs::read(sample.join(name)).expect(name);
+
+    let held: LeaseRecord = serde_json::from_slice(&read("held-lease.json")).unwrap();
+    let lease = held.lease.expect("a lease");
+    assert_eq!((lease.who.as_str(), lease.length_ms), ("alice@laptop", 40_000));
+
+    let released: LeaseRecord = serde_json::from_slice(&read("objects/lease.json")).unwrap();
+    assert_eq!((released.format_version, released.token), (LEASE_FORMAT, held.token));
+    assert_eq!(released.ended, Some(LeaseEnd { who: lease.who, broken: false }));
+    for (file, digest) in [(StateFile::State, released.state), (StateFile::Keyring, released.keyring)] {
+        let digest = digest.expect("a digest");
+        assert_eq!(Digest::of(&read(&format!("objects/{}", file.object(&digest)))), digest);
+    }
+}

@@ -284,6 +284,23 @@ mod tests {
         Host { name, namespace: namespace.to_owned(), obstacle: None, issued: None, shadowed_by: None }
     }
 
+    #[test]
+    fn ledger_of_an_earlier_release_keeps_its_attempts_and_budgets() {
+        let path = "/../../tests/samples/0.2.0/servers/kubernetes/https-orders.json";
+        let text = std::fs::read_to_string(env!("CARGO_MANIFEST_DIR").to_owned() + path).unwrap();
+        let config_map: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let ledger: Ledger =
+            serde_json::from_str(config_map["data"]["ledger.json"].as_str().unwrap()).unwrap();
+
+        let failed = Host { name: "notes.example.org".to_owned(), ..host("default", 0) };
+        let attempt = &ledger.attempts[&failed.name];
+        assert!(attempt.failures > 0 && attempt.error.is_some());
+        assert!(ledger.allowed_at(&failed) > ledger.last_order_at);
+        for budget in Budget::for_orders(&failed) {
+            assert!(ledger.refilled_at(&budget) > ledger.last_order_at, "{}", budget.key);
+        }
+    }
+
     /// Fails every order, with a restart in each minute. Returns the number of orders.
     fn fail_until(ledger: &mut Ledger, hosts: &[Host], minutes: i64) -> usize {
         let mut orders = 0;
