@@ -9,14 +9,12 @@ TRIPLE_arm64 := aarch64-unknown-linux-gnu
 DIST := $(TARGET)/dist
 # Cargo runs as the user. Only commands that install packages or create nodes run as root, and so do the test programs.
 AS_ROOT := $(CURDIR)/tests/scripts/as-root.sh
-# It would replace the wrapper that links the agent statically (.cargo/config.toml).
-unexport RUSTC_WRAPPER
 # `make demo DEMO=blueprints/examples/custom-stack.yaml` runs the example stack instead of Kubernetes.
 DEMO ?= blueprints/examples/demo.yaml
 DEMO_PROGRAMS := castrum castrum-agent castrum-kube castrum-provider-local
 LINUX_PROVIDERS := $(addprefix castrum-provider-,libvirt local metal)
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
-OIDC_VERSION := 9.17.0
+OIDC_VERSION := 9.18.0
 export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
 export CASTRUM_PROMTOOL := $(abspath $(TARGET)/promtool/promtool)
 OLD_VERSION := $(abspath $(TARGET)/castrum-0.2.0)
@@ -41,7 +39,7 @@ SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot wireguard
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
 
-# The Debian mirror for machines without apt. The default is the one in this machine's apt sources, without its login.
+# The Debian mirror of the tests, and the fallback in the packages. The default is the one in this machine's apt sources, without its login.
 # Debian's cloud images keep the URL in a mirror list. Other distributions get the default of mmdebstrap.
 # It is empty until `setup` has run. Make expands a whole recipe first, so no recipe may both run a setup and use the mirror.
 DEBIAN_MIRROR ?= $(shell { apt-get indextargets --format '$$(SITE)' 'Origin: Debian'; cat /etc/apt/mirrors/debian.list; \
@@ -95,22 +93,22 @@ setup: ## Install the packages for the build and the demo
 
 # Hardly optimized, and the binaries share their compiled dependencies.
 build-quick: ## Build quickly, into target/dist
-	cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
+	cargo build --profile quick --package castrum
 	@install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,$(DEMO_PROGRAMS))
 
 # With the providers `libvirt` and `metal`. Emulated machines need the optimized agent and imager.
 build-quick-vm: agent kube imager
-	cargo build --profile quick --package castrum $(LINUX_PROVIDERS:%=--package %)
+	cargo build --profile quick --package castrum-cli $(LINUX_PROVIDERS:%=--package %)
 	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum $(LINUX_PROVIDERS))
 
 build: agent kube imager ## Build for production use
 	$(if $(DEBIAN_MIRROR),,@echo 'warning: no Debian mirror was found, so the CLI gets no default one; set DEBIAN_MIRROR=URL' >&2)
-	cargo build --release --package castrum $(LINUX_PROVIDERS:%=--package %)
-	install -D -t $(DIST) $(addprefix $(TARGET)/release/,castrum $(LINUX_PROVIDERS))
+	cargo build --profile optimized --package castrum-cli $(LINUX_PROVIDERS:%=--package %)
+	install -D -t $(DIST) $(addprefix $(TARGET)/optimized/,castrum $(LINUX_PROVIDERS))
 
 # Small static files that run on any distribution. Each is built alone, so that it gets no dependency feature of the other.
 agent kube:
-	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-$@ --profile agent --target $(TRIPLE)
+	cargo build --package castrum-$@ --profile agent --target $(TRIPLE)
 	install -D -t $(DIST) $(TARGET)/$(TRIPLE)/agent/castrum-$@
 
 # The same two programs for nodes of one architecture, whatever this machine is.
@@ -121,16 +119,16 @@ nodes-amd64 nodes-arm64: nodes-%:
 	done
 
 cli: ## Build only the CLI, as for macOS
-	cargo build --release --package castrum
-	mkdir -p $(DIST) && install $(TARGET)/release/castrum $(DIST)
+	cargo build --profile optimized --package castrum-cli
+	mkdir -p $(DIST) && install $(TARGET)/optimized/castrum $(DIST)
 
 imager:
-	cargo build --release --package castrum-imager
-	install -D -t $(DIST) $(TARGET)/release/castrum-imager
+	cargo build --profile optimized --package castrum-imager
+	install -D -t $(DIST) $(TARGET)/optimized/castrum-imager
 
 $(CLOUDS:%=build-%): build-%:
-	cargo build --release --package castrum-provider-$*
-	mkdir -p $(DIST) && install $(TARGET)/release/castrum-provider-$* $(DIST)
+	cargo build --profile optimized --package castrum-provider-$*
+	mkdir -p $(DIST) && install $(TARGET)/optimized/castrum-provider-$* $(DIST)
 
 # The development profile, whose dependencies the provider's tests also use.
 $(CLOUDS:%=build-quick-%): build-quick-%:
@@ -157,7 +155,7 @@ sbom: ## List the crates in the programs, as CycloneDX
 	installer/packaging/sbom.py castrum $(addprefix castrum-,agent imager kube) $(LINUX_PROVIDERS) $(CLOUDS:%=castrum-provider-%) >$(TARGET)/packages/castrum.cdx.json
 
 # The documentation as a site with search, in $(TARGET)/docs. An mdBook on PATH takes precedence over the pinned one.
-MDBOOK_VERSION := 0.5.2
+MDBOOK_VERSION := 0.5.4
 MDBOOK_ROOT := $(abspath $(TARGET)/mdbook-$(MDBOOK_VERSION))
 docs: export PATH := $(PATH):$(MDBOOK_ROOT)/bin
 docs: ## Build the documentation site
@@ -172,7 +170,7 @@ bench: setup-test setup-vm setup-wireguard build $(if $(ONLY),,bench-clouds benc
 	$(TARGET)/debug/bench $(subst $(COMMA), ,$(ONLY))
 
 bench-autoscaler:
-	cargo bench --package castrum-autoscaler --bench decision
+	cargo bench --profile optimized --package castrum-autoscaler --bench decision
 
 # Counts API calls, so it needs no optimized build. OpenStack is included while its testbed is up.
 BENCH_CLOUDS ?= $(EMULATED) $(if $(wildcard $(TARGET)/openstack/run/ready),openstack)
@@ -393,7 +391,7 @@ run-mirror:
 
 ARM64 := $(TARGET)/$(TRIPLE_arm64)/quick
 build-arm64:
-	installer/packaging/cross.sh $(TRIPLE_arm64) cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
+	installer/packaging/cross.sh $(TRIPLE_arm64) cargo build --profile quick --package castrum
 	mkdir -p $(TESTED)
 	for program in castrum-agent castrum-kube; do aarch64-linux-gnu-strip -o $(TESTED)/$$program-arm64 $(ARM64)/$$program || exit; done
 

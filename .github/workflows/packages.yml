@@ -101,6 +101,24 @@ jobs:
           path: target/packages/castrum*
           if-no-files-found: error
 
+  cargo-install:
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, macos-15]
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        # Cargo cannot fetch from a shallow clone.
+        with: { persist-credentials: false, fetch-depth: 0 }
+      - uses: ./.github/actions/setup
+      - name: Install as the README says, and try the programs
+        working-directory: ${{ runner.temp }}
+        run: |
+          cargo install --locked --git "file://$GITHUB_WORKSPACE" --rev "$GITHUB_SHA" castrum
+          "$GITHUB_WORKSPACE/tests/suites/platforms/cli.sh" "$(command -v castrum)"
+
   sbom:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

@@ -87,6 +87,11 @@ impl Mirror {
         }
     }
 
+    /// Whether the blueprint or this machine names a mirror.
+    pub async fn is_known(&self) -> bool {
+        ArchiveUrls::find(self.url.as_deref()).await.is_some()
+    }
+
     /// Whether the shipped pins have all Debian packages that `spec` needs.
     pub fn pins_cover(&self, spec: &ArtifactSpec) -> bool {
         let mut releases = by_release([((), spec)]).into_iter();

@@ -9,6 +9,7 @@ use castrum_state::keyring::KeyringError;
 use castrum_state::store::{ProjectError, StateError};
 use itertools::Itertools;
 
+use crate::installation;
 use crate::pin::PinError;
 use crate::reconcile::EngineError;
 use crate::script::ScriptError;
@@ -247,15 +248,13 @@ impl From<PinError> for Error {
             PinError::UnknownVersion { available, .. } => {
                 Some(format!("run `castrum upgrade`, or set `stack.version` to one of {available}"))
             }
-            PinError::NoBuild { architecture, .. } => {
-                Some(format!("build it on Linux with `make nodes-{architecture}`"))
+            PinError::NoBuild { name, .. } | PinError::NoProgram { name }
+                if !name.starts_with("castrum-") =>
+            {
+                Some("put a static build of the program there".to_owned())
             }
-            PinError::NoProgram { .. } => {
-                Some("install all programs of Castrum, or build them with `make build`".to_owned())
-            }
-            PinError::NoAgent => {
-                Some("build it with `make build`, or set `CASTRUM_AGENT` to its path".to_owned())
-            }
+            PinError::NoBuild { architecture, .. } => Some(installation::node_programs_hint(*architecture)),
+            PinError::NoProgram { .. } | PinError::NoAgent => Some(installation::reinstall_hint()),
             PinError::BundleMismatch { component, .. } => Some(format!(
                 "the pinned bundle was built by another version of Castrum; to rebuild it, remove \
                  `{component}` from the lock file"

@@ -14,6 +14,7 @@ pub mod client;
 mod error;
 mod files;
 pub mod fleet;
+pub mod installation;
 mod notifier;
 mod offline_bundle;
 pub mod ops;

@@ -12,6 +12,7 @@ pub mod checks;
 mod client;
 mod clock;
 mod cluster;
+mod command_line;
 pub mod converge;
 pub mod error;
 pub mod forward;
@@ -28,3 +29,5 @@ pub mod self_update;
 pub mod service;
 pub mod state_file;
 mod sync;
+
+pub use command_line::main;

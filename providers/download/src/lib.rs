@@ -2,6 +2,8 @@
 //!
 //! The proxy variables, `SSL_CERT_FILE` and the system's trust store apply. The caller decides whether to retry.
 
+pub mod debian_mirror;
+
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::path::Path;

@@ -5,12 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use castrum_download::debian_mirror;
 use castrum_provider::Failure;
 
 use crate::host::{file_error, run};
-
-/// The mirror that `make` found on the build machine.
-const DEFAULT_MIRROR: Option<&str> = option_env!("CASTRUM_DEFAULT_DEBIAN_MIRROR");
 
 /// The host's apt configuration that `mmdebstrap` needs.
 #[derive(Debug)]
@@ -42,7 +40,7 @@ pub(crate) fn host_sources(suite: &str, extra_components: &[&str]) -> Result<Sou
     let mut indexes = select(parse_targets(&targets), suite, host_suite().ok().as_deref());
     let named = std::env::var("CASTRUM_DEBIAN_MIRROR").ok().filter(|url| !url.is_empty());
     if named.is_some() || indexes.is_empty() {
-        let mirror = named.as_deref().or(DEFAULT_MIRROR).filter(|url| !url.is_empty()).ok_or_else(|| {
+        let mirror = named.or_else(debian_mirror::fallback).ok_or_else(|| {
             Failure::invalid(format!("apt on this host has no source for Debian `{suite}`")).with_hint(
                 "run `apt-get update`, or set `CASTRUM_DEBIAN_MIRROR` to the URL of a Debian mirror",
             )

@@ -13,6 +13,7 @@
 mod cgroup;
 mod cidr;
 mod error;
+mod executable;
 mod firewall;
 mod image;
 mod init;
@@ -38,6 +39,7 @@ use castrum_image::ImageCache;
 use castrum_model::names::NodeName;
 use castrum_model::settings::{SettingProblem, check_prefix};
 use castrum_provider::{SettingsSchema, Validation, ValidationRequest, settings};
+pub use executable::main;
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;
 pub use provider::LocalProvider;

@@ -35,7 +35,9 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
     if !rustix::process::geteuid().is_root() {
         // Skip the other checks, which would only fail for the same reason.
         let message = "provider `local` needs root to create namespaces, bridges and mounts";
-        return vec![error::unsuitable_host(message, "run the same command with `sudo`")];
+        // The `PATH` of `sudo` lacks the directory into which Cargo installs.
+        let hint = "run the same command with `sudo`, as in `sudo \"$(command -v castrum)\" apply`";
+        return vec![error::unsuitable_host(message, hint)];
     }
     let mut recipes = BUILDABLE
         .iter()

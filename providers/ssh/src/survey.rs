@@ -58,4 +58,15 @@ impl SurveyedHost {
             routes: output.values("route").filter_map(destination).collect(),
         })
     }
+
+    /// Runs `script` on the host, and returns the value of its first line `KEY VALUE` with this key.
+    pub async fn ask(
+        &self,
+        options: &SshOptions,
+        script: &'static str,
+        key: &'static str,
+    ) -> Result<Option<String>, Failure> {
+        let output = run_script(options, &self.machine, script, &[]).await?;
+        Ok(output.values(key).next().map(str::to_owned))
+    }
 }

@@ -3,8 +3,9 @@
 use crate::markdown::{files, read, root};
 
 /// Each module of the engine may import only those before it.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "text",
+    "installation",
     "cancel",
     "client",
     "notifier",

@@ -3,3 +3,4 @@
 mod diagnostics;
 mod limits;
 mod schema;
+mod templates;

@@ -2,10 +2,8 @@
 
 use std::{env, fs};
 
+use castrum_download::debian_mirror;
 use tokio::process::Command;
-
-/// The mirror that `make build` found in the build machine's apt configuration.
-const DEFAULT_MIRROR: Option<&str> = option_env!("CASTRUM_DEFAULT_DEBIAN_MIRROR");
 
 #[derive(Debug)]
 pub(super) struct ArchiveUrls {
@@ -14,7 +12,7 @@ pub(super) struct ArchiveUrls {
 }
 
 impl ArchiveUrls {
-    /// Takes the first of: the blueprint's mirror, `CASTRUM_DEBIAN_MIRROR`, apt's sources, and the default mirror.
+    /// Takes the first of: the blueprint's mirror, `CASTRUM_DEBIAN_MIRROR`, apt's sources, and the fallback.
     pub(super) async fn find(named: Option<&str>) -> Option<Self> {
         let variable = env::var("CASTRUM_DEBIAN_MIRROR").ok().filter(|url| !url.is_empty());
         if let Some(url) = named.or(variable.as_deref()) {
@@ -25,7 +23,7 @@ impl ArchiveUrls {
         apt.args(["indextargets", "--format", "$(LABEL)=$(SITE)", "Origin: Debian"]).kill_on_drop(true);
         let targets = apt.output().await.map_or_default(|output| output.stdout);
         Self::from_apt(&String::from_utf8_lossy(&targets))
-            .or_else(|| DEFAULT_MIRROR.filter(|url| !url.is_empty()).map(Self::beside))
+            .or_else(|| debian_mirror::fallback().as_deref().map(Self::beside))
     }
 
     fn beside(url: &str) -> Self {

@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
+use castrum_artifacts::Mirror;
 use castrum_config::check::check;
 use castrum_config::document::{self, VariableInputs};
 use castrum_config::stack::{Stack, container_ranges};
+use castrum_download::debian_mirror;
 use castrum_model::names::{ClusterName, Role};
 use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
 use castrum_model::resource::ExistingMachine;
-use castrum_provider_ssh::SurveyedHost;
+use castrum_provider_ssh::{SshOptions, SurveyedHost};
 use castrum_transport::{Auth, RouteRequest, parse_destination};
 use itertools::Itertools;
 
@@ -65,7 +67,23 @@ pub async fn blueprint_for_hosts(
         }
         hosts.push(host);
     }
-    compose(name, stack, hosts)
+
+    let mirror = Box::pin(mirror_of_hosts(&options, &hosts)).await?;
+    compose(name, stack, hosts, mirror.as_deref())
+}
+
+/// The Debian mirror of one of the hosts, if this machine has none, as on macOS.
+async fn mirror_of_hosts(options: &SshOptions, hosts: &[SurveyedHost]) -> Result<Option<String>, Error> {
+    if Mirror::new(None).is_known().await {
+        return Ok(None);
+    }
+
+    for host in hosts {
+        if let Some(url) = host.ask(options, debian_mirror::SCRIPT, "mirror").await? {
+            return Ok(Some(url));
+        }
+    }
+    Ok(None)
 }
 
 /// Runs the preflight checks of a first `apply` for the blueprint `text`, as if it were at `path`.
@@ -75,7 +93,12 @@ pub async fn check_new_blueprint(path: &Path, text: &str, notifier: &dyn Notifie
     preflight(&preview, notifier).await.map(drop)
 }
 
-fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> Result<String, Error> {
+fn compose(
+    name: &ClusterName,
+    stack: &Stack,
+    mut hosts: Vec<SurveyedHost>,
+    mirror: Option<&str>,
+) -> Result<String, Error> {
     let private = private_addresses(&hosts).unwrap_or_default();
     let needs_wireguard = stack.kubernetes && hosts.len() > 1 && private.is_empty();
     for (host, address) in hosts.iter_mut().zip(private) {
@@ -121,10 +144,14 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
         settings.entry("pod-network".to_owned()).or_default().push("backend: wireguard".to_owned());
     }
 
+    let mut choice = Vec::from_iter(mirror.map(|url| format!("debianMirror: {}", scalar(url))));
     if !settings.is_empty() {
         let mut entries =
             settings.iter().map(|(component, values)| format!("{component}: {{ {} }}", values.join(", ")));
-        lines.push(format!("stack:\n  settings:\n    {}", entries.join("\n    ")));
+        choice.push(format!("settings:\n    {}", entries.join("\n    ")));
+    }
+    if !choice.is_empty() {
+        lines.push(format!("stack:\n  {}", choice.join("\n  ")));
     }
 
     let text = format!("{}\n{EXAMPLES}", lines.join("\n"));
@@ -264,7 +291,7 @@ mod tests {
 
     fn valid_blueprint(hosts: Vec<SurveyedHost>) -> String {
         let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
-        let text = compose(&"shop".parse().unwrap(), &stack, hosts).unwrap();
+        let text = compose(&"shop".parse().unwrap(), &stack, hosts, None).unwrap();
         let dir = tempfile::tempdir().unwrap();
         Context::from_bytes(&dir.path().join("cluster.yaml"), text.as_bytes(), &VariableInputs::default())
             .unwrap();

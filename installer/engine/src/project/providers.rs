@@ -17,6 +17,7 @@ use castrum_transport::{Bastion, Pool};
 use itertools::Itertools;
 
 use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::installation;
 use crate::reconcile::HOST_DEADLINE;
 
 /// The name of the provider whose time is virtual.
@@ -59,16 +60,17 @@ pub fn check_provider_name(name: &str) -> Result<(), Error> {
 
 pub(crate) fn missing_message(name: &str) -> String {
     let dirs = search_dirs().iter().map(|dir| format!("`{}`", dir.display())).join(", ");
-    format!("unknown provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {dirs}")
+    let state = if SEPARATE.contains(&name) { "missing" } else { "unknown" };
+    format!("{state} provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {dirs}")
 }
 
 pub(crate) fn missing_hint(name: &str) -> String {
-    let install =
-        "put the executable next to `castrum` or in a directory on `PATH`; see `castrum provider list`";
     if SEPARATE.contains(&name) {
-        return install.to_owned();
+        return installation::provider_hint(name);
     }
 
+    let install =
+        "put the executable next to `castrum` or in a directory on `PATH`; see `castrum provider list`";
     let known = hints::lookup("a provider", name).map(str::to_owned);
     known.or_else(|| did_you_mean(name, BUILT_IN.into_iter().chain(SEPARATE))).unwrap_or_else(|| {
         format!("create the servers yourself and use the provider `ssh`, as `castrum init root@HOST` does; or {install}")
