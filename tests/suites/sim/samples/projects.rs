@@ -81,7 +81,7 @@ fn each_administrator_opens_the_keyring() {
         assert!(with_age_key.contains("alice") && with_age_key.contains("bob"), "{with_age_key}");
 
         sample.shell("rm -r config; mkdir .ssh; mv bob-key .ssh/id_ed25519");
-        assert!(sample.run("keys list").contains("masters-1"));
+        assert_eq!(sample.run("keys list"), with_age_key);
     }
 }
 
