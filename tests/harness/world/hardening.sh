@@ -6,6 +6,8 @@ cat >/etc/ssh/sshd_config.d/10-hardening.conf <<'CONFIG'
 PasswordAuthentication no
 PermitRootLogin prohibit-password
 AllowAgentForwarding no
+AllowTcpForwarding no
+MaxSessions 2
 X11Forwarding no
 MaxAuthTries 3
 LoginGraceTime 30

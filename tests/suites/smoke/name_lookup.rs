@@ -6,10 +6,10 @@ use std::process::Command;
 use crate::world::{castrum_binary, shell};
 
 /// A module that ends the process when it is loaded.
-const MODULE: &str = r#"
+const MODULE: &str = r"
 #include <unistd.h>
 __attribute__((constructor)) static void load(void) { _exit(99); }
-"#;
+";
 const KUBECONFIG: &str = "
 clusters: [{name: test, cluster: {server: 'http://api.invalid'}}]
 contexts: [{name: test, context: {cluster: test}}]
