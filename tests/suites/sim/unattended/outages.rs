@@ -162,17 +162,16 @@ fn autoscaler_tries_the_next_zone_in_the_next_pass() {
     Project::isolated(|project| {
         let mut cluster = Cluster::new(project, autoscaled(0));
         cluster.refuse(&ZONE_A);
-        cluster.project.write_objects([], &[large_pod()]);
+        cluster.project.write_objects([], &[large_pod(), large_pod()]);
 
-        assert!(cluster.pass().actions[0].starts_with("failed to add workers-1"));
+        assert!(cluster.pass().actions[0].starts_with("failed to add workers-1:"));
+        assert_eq!(cluster.workers(), "2");
+
+        // The success in the zone b has not ended the pause of the zone a.
         let pass = cluster.pass();
-        assert_eq!(pass.actions, ["added workers-2 for unschedulable pods"]);
+        assert_eq!(pass.actions, ["added workers-3 for unschedulable pods"]);
         let alert = WatchAlert::ScalingFailed("workers".parse().expect("a name"));
         assert!(pass.alerts[&alert].contains("in the zone a"));
-
-        // The success in another zone does not end the pause of the first.
-        cluster.project.write_objects([], &[large_pod(), large_pod()]);
-        assert_eq!(cluster.pass().actions, ["added workers-3 for unschedulable pods"]);
     });
 }
 

@@ -12,6 +12,8 @@ use castrum_planner::observed::Observed;
 use super::policy::WatchedNode;
 
 /// The successor of each node that should leave a paused zone. It is from the zone with the most spare nodes.
+///
+/// Zones that have failed before come last, because a pause can end while the next zone is tried.
 pub(super) fn successors(
     desired: &Desired,
     observed: &Observed,
@@ -32,11 +34,14 @@ pub(super) fn successors(
             continue;
         }
 
+        // At the start of time, no recorded pause has ended.
+        let failed_zones = desired.state.scaling().paused_zones(&node.group, Timestamp(0));
         let candidates = || spare_nodes.iter().filter(|(_, spare)| spare.group == node.group);
         let best = candidates().min_by_key(|(name, spare)| {
             let in_same_zone = candidates().filter(|(_, other)| other.zone == spare.zone).count();
+            let has_failed = spare.zone.as_deref().is_some_and(|zone| failed_zones.contains_key(zone));
             // The names are sorted as text, in which 10 precedes 2.
-            (Reverse(in_same_zone), name.as_str().len())
+            (has_failed, Reverse(in_same_zone), name.as_str().len())
         });
         if let Some((&successor, _)) = best {
             spare_nodes.remove(successor);
