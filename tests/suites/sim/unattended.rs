@@ -70,6 +70,9 @@ struct Cluster {
     machines: BTreeMap<NodeName, String>,
     /// The machines that this test has broken or deleted, until they work again or are replaced.
     broken: BTreeMap<NodeName, String>,
+    /// The nodes that the last pass found down. Kubernetes notices that one pass later.
+    not_ready: BTreeSet<NodeName>,
+    /// When a machine was replaced at the cost of the budget.
     replacements: Vec<Timestamp>,
     /// The machine with the database's volume. A simulated volume cannot move, so each attempt to remove it must fail.
     database: Option<(NodeName, String)>,
@@ -91,6 +94,7 @@ impl Cluster {
             pods: Vec::new(),
             machines: BTreeMap::new(),
             broken: BTreeMap::new(),
+            not_ready: BTreeSet::new(),
             replacements: Vec::new(),
             database: None,
             is_paused: false,
@@ -189,6 +193,9 @@ impl Cluster {
         for _ in 0..60 {
             let Some(pass) = self.pass() else { continue };
             self.is_paused = pass.alerts.contains_key(&WatchAlert::Paused);
+            let is_down = |node: &&NodeName| pass.alerts.contains_key(&WatchAlert::NodeDown((*node).clone()));
+            self.not_ready = self.machines.keys().filter(is_down).cloned().collect();
+
             for action in &pass.actions {
                 println!("{}: {action}", self.time());
                 let verb = action.split(' ').next().expect("a verb");
@@ -253,7 +260,9 @@ impl Cluster {
 
         let is_replaced =
             |node: &NodeName, old: &mut String| self.machines.get(node).is_some_and(|new| new != old);
-        let replaced = self.broken.extract_if(.., is_replaced).count();
+        let replaced = self.broken.extract_if(.., is_replaced);
+        // The deleted machines of a group with `autoscale` need no budget.
+        let replaced = replaced.filter(|(node, _)| !node.as_str().starts_with("auto")).count();
         self.replacements.extend(std::iter::repeat_n(self.now, replaced));
         // A replacement that was killed joins a little after its budget was spent.
         let recent = self.replacements.iter().filter(|at| self.now.since(**at) < DAY_MS - 30 * MINUTE_MS);
@@ -285,7 +294,8 @@ impl Cluster {
             }
         }
 
-        self.project.write_objects(free.keys(), &self.pods);
+        let ready = free.keys().filter(|node| !self.not_ready.contains(*node));
+        self.project.write_objects(ready, &self.pods);
     }
 
     fn assert_converged(&self) {
