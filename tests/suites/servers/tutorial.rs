@@ -47,7 +47,9 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
 
     stock_host::enable_ufw(internet);
     let initialized = run_in_terminal(world, init);
-    assert_eq!(initialized.code, 0, "{}", initialized.tail());
+    let rules = initialized.stdout.split('`').find(|quoted| quoted.contains("ufw prepend allow"));
+    internet.hosts.exec(1, rules.unwrap_or_else(|| panic!("no command for ufw\n{}", initialized.tail())));
+
     let written = fs::read_to_string(world.blueprint()).expect("a blueprint");
     let written: Vec<_> = written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
     assert_eq!(written, blueprint.lines().take(6).collect::<Vec<_>>());
@@ -55,10 +57,6 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
     let blueprint = with_test_version(&blueprint);
     world.write("cluster.yaml", &blueprint);
     let apply = apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}"));
-    let refused = run_in_terminal(world, &apply);
-    let rules = refused.stdout.split('`').find(|quoted| quoted.contains("ufw prepend allow"));
-    internet.hosts.exec(1, rules.unwrap_or_else(|| panic!("no command for ufw\n{}", refused.tail())));
-
     let applied = run_in_terminal(world, &apply);
     assert_eq!(applied.code, 0, "{}", applied.tail());
     assert!(
