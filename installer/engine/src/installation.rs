@@ -11,7 +11,6 @@ use castrum_provider::EXECUTABLE_PREFIX;
 use itertools::Itertools;
 use reqwest::Url;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 /// The package with the CLI, the programs for nodes and the provider `local`.
 const MAIN_PACKAGE: &str = "castrum";
@@ -65,7 +64,7 @@ struct Installation {
 #[derive(Deserialize)]
 struct CargoRecords {
     /// Each key has the form `NAME VERSION (git+URL?branch=BRANCH#COMMIT)`.
-    installs: BTreeMap<String, IgnoredAny>,
+    installs: BTreeMap<String, serde_json::Value>,
 }
 
 impl Installation {
