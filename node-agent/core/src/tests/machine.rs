@@ -158,7 +158,7 @@ fn run_and_crash(machine: &mut Machine, start: u64, seconds: u64) -> ComponentSt
     let end = NOW.plus((start + seconds) * 1000);
 
     round_at(machine, &running, BTreeMap::new(), NOW.plus(start * 1000));
-    let last = round_at(machine, &running, BTreeMap::new(), end);
+    let last = round_at(machine, &running, [("answers".to_owned(), ok())].into(), end);
     let Manifest { cluster, node, .. } = Manifest::clone(&last.manifest);
     let mut status = NodeStatus::initial(cluster, node, "1".into(), "boot".into(), NOW);
     machine.write_status(&last, &mut status, end);
