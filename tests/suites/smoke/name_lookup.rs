@@ -20,7 +20,7 @@ current-context: test
 fn controller_loads_no_nss_module_of_the_host() {
     let dir = tempfile::tempdir().expect("a directory");
     let files =
-        [("module.c", MODULE), ("nsswitch.conf", "hosts: files fatal dns"), ("kubeconfig", KUBECONFIG)];
+        [("module.c", MODULE), ("nsswitch.conf", "hosts: files fatal dns\n"), ("kubeconfig", KUBECONFIG)];
     for (name, text) in files {
         fs::write(dir.path().join(name), text).expect("the file is written");
     }
