@@ -70,7 +70,7 @@ pub fn apply_names_a_dying_unit(world: &TestCluster, internet: &Internet) {
     let ran = apply.wait(Duration::from_mins(2));
     internet.hosts.exec(1, "systemctl stop killer");
     world.remove("software.slow");
-    assert!(ran.code == 23 && ran.stdout.contains(&format!("! {report}")), "{}", ran.tail());
+    assert!(ran.code == 23 && ran.stderr.contains(&format!("! {report}")), "{}", ran.tail());
 
     world.run_ok(&["wait-for", "healthy"]);
     world.apply_ok();
