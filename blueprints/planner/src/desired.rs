@@ -41,8 +41,8 @@ use crate::requirements::for_kind;
 use crate::{firewall, wireguard};
 use infrastructure::{AGENT, Infrastructure};
 
-pub use infrastructure::balancer_name;
 pub(crate) use infrastructure::image_name;
+pub use infrastructure::{CloudLayout, balancer_name};
 pub use site_moves::SiteMoves;
 pub use workload_data::WorkloadData;
 

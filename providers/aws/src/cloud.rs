@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use castrum_kit::cidr;
 use castrum_kit::preflight::Demand;
+use castrum_kit::quotas::PublishedQuota;
 use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
@@ -24,7 +25,7 @@ use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::resources::machine;
 use crate::settings::{AwsSettings, Gateways};
-use crate::{images, preflight, session, settings};
+use crate::{images, preflight, quotas, session, settings};
 
 /// The instance families from which a machine's size selects a type. The first one with a type of that size wins.
 const FAMILIES: [&str; 18] = [
@@ -89,6 +90,10 @@ impl Cloud for Aws {
 
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
         settings::validate(settings, zones)
+    }
+
+    fn quotas() -> &'static [PublishedQuota] {
+        quotas::PUBLISHED
     }
 
     async fn open(site: Site, settings: AwsSettings) -> Result<Self, Failure> {

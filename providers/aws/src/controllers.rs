@@ -8,7 +8,7 @@ use castrum_model::names::Role;
 use castrum_provider::Failure;
 
 use crate::cloud::Aws;
-use crate::list::{Listing, Scope, filter};
+use crate::list::{Listing, OwnedObject, Scope, filter};
 use crate::resources::firewall::Members;
 use crate::resources::machine::INSTANCE;
 use crate::resources::network::{PRIVATE_SUBNET, PUBLIC_SUBNET};
@@ -41,7 +41,13 @@ impl Aws {
 
     /// Lists the site's security groups without the controller's rules, so that those neither count as drift nor are revoked.
     pub(crate) async fn groups_without_controller_rules(&self, scope: Scope<'_>) -> Listing<SecurityGroup> {
-        let mut groups = self.groups(scope).await?;
+        self.without_controller_rules(self.groups(scope).await?).await
+    }
+
+    pub(crate) async fn without_controller_rules(
+        &self,
+        mut groups: Vec<OwnedObject<SecurityGroup>>,
+    ) -> Listing<SecurityGroup> {
         // The rule for a Classic Load Balancer has no description. It allows all traffic from that load balancer's group.
         let has_candidates = groups.iter().any(|group| group.inner.ip_permissions().iter().any(allows_all));
         let balancer_groups = if has_candidates { self.classic_balancer_groups().await? } else { Vec::new() };

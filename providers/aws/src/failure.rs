@@ -175,6 +175,9 @@ pub(crate) fn service_failure(
     } else if code == "OperationNotPermitted" && operation == "CreateLoadBalancer" {
         failure.hint =
             Some("ask AWS Support to enable load balancers, or set `loadBalancers: false`".to_owned());
+    } else if code == "UnsupportedOperation" && operation == "StopInstances" {
+        failure.hint =
+            Some("a spot instance cannot be stopped; `castrum node replace` replaces it".to_owned());
     } else if code == "UnauthorizedOperation" {
         failure.hint =
             Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"));
@@ -306,6 +309,13 @@ mod tests {
             [Some(50), Some(500), Some(200), Some(1000)]
         );
         assert_eq!(service_failure("CreateVpc", Some("InternalError"), None, 500).retry_after_ms, None);
+    }
+
+    #[test]
+    fn refusal_to_stop_a_spot_instance_is_unsupported_and_names_the_alternative() {
+        let failure = service_failure("StopInstances", Some("UnsupportedOperation"), None, 400);
+        assert_eq!(failure.class, Unsupported);
+        assert!(failure.hint.unwrap_or_default().contains("`castrum node replace`"));
     }
 
     #[test]

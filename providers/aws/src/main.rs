@@ -12,6 +12,7 @@ mod images;
 mod labels;
 mod list;
 mod preflight;
+mod quotas;
 mod resources;
 mod session;
 mod settings;

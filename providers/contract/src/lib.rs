@@ -35,7 +35,7 @@ pub use failure::{Failure, FailureClass};
 pub use fleet::{Clock, Enrollment, Fleet, FleetEvent, NodeEndpoint, Publication, SimulatedSite};
 pub use progress::{Progress, ProgressUpdate};
 pub use protocol::{
-    AssignedAddresses, CONTRACT_VERSION, Hello, SettingsSchema, Validation, ValidationRequest,
+    AssignedAddresses, CONTRACT_VERSION, Hello, SettingsSchema, SiteLayout, Validation, ValidationRequest,
 };
 pub use resource::{
     Attachments, BootDevice, Capabilities, Change, CloudInstance, EnsureRequest, EnsureResponse,

@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
-    BootDevice, CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, InventoryHost, MachineSpec,
-    MachineWarnings, PowerState, ProgressUpdate, RESOURCE_LABEL, ResourceSpec, UserData, idempotency_key,
+    BootDevice, CLUSTER_LABEL, Capabilities, EnsureRequest, Failure, FirewallSpec, InventoryHost,
+    LoadBalancerSpec, MachineSpec, MachineWarnings, PowerState, ProgressUpdate, RESOURCE_LABEL, ResourceSpec,
+    UserData, idempotency_key,
 };
 
 /// The contract version that this crate implements.
@@ -322,6 +323,18 @@ pub struct ValidationRequest {
     pub groups: BTreeMap<GroupName, Settings>,
     /// The inventory hosts of the site's groups.
     pub hosts: Vec<InventoryHost>,
+    /// Set in a second request, which follows if the blueprint is valid and the site has [`Validation::firewalls`].
+    pub layout: Option<SiteLayout>,
+}
+
+/// The resources that a blueprint needs in one site, for a provider to count against its quotas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteLayout {
+    pub firewall: FirewallSpec,
+    /// Listed even if the site's settings turn load balancers off. The same holds for their firewall rules.
+    pub load_balancers: Vec<LoadBalancerSpec>,
+    /// The number of machines by role, with autoscaled groups at their maximum.
+    pub machines: BTreeMap<Role, u32>,
 }
 
 /// The field `validate` of a `hello`: a [`ValidationRequest`] without the site's settings, which the `hello` has.
@@ -331,15 +344,24 @@ pub(crate) struct WireValidationRequest {
     zones: Vec<String>,
     groups: BTreeMap<GroupName, Settings>,
     hosts: Vec<InventoryHost>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    layout: Option<SiteLayout>,
 }
 
 impl WireValidationRequest {
     pub(crate) fn new(request: &ValidationRequest) -> Self {
-        Self { zones: request.zones.clone(), groups: request.groups.clone(), hosts: request.hosts.clone() }
+        let ValidationRequest { zones, groups, hosts, layout, .. } = request.clone();
+        Self { zones, groups, hosts, layout }
     }
 
     pub(crate) fn into_request(self, settings: Settings) -> ValidationRequest {
-        ValidationRequest { settings, zones: self.zones, groups: self.groups, hosts: self.hosts }
+        ValidationRequest {
+            settings,
+            zones: self.zones,
+            groups: self.groups,
+            hosts: self.hosts,
+            layout: self.layout,
+        }
     }
 }
 
@@ -365,6 +387,9 @@ pub struct Validation {
     pub schema: SettingsSchema,
     /// The problems in the site's settings that the schema cannot express.
     pub problems: Vec<SettingProblem>,
+    /// The quotas whose defaults the request's [`SiteLayout`] exceeds, but which the account may have had raised.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quota_warnings: Vec<SettingProblem>,
     /// The problems in the settings of inventory hosts that the schema cannot express, by host name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_problems: BTreeMap<String, Vec<SettingProblem>>,

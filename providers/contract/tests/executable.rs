@@ -127,6 +127,7 @@ fn settings_are_validated_by_the_executable() {
         groups: [("agents".parse().expect("a name"), settings.clone())].into(),
         hosts: vec![InventoryHost { name: "r1-u07".to_owned(), settings: settings.clone() }],
         settings,
+        layout: None,
     };
     let validation = run(castrum_provider::validate(&provider(&dir), &hello().site, &request));
     assert_eq!(validation, Ok(reject_every_setting(&request)));

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::cidr;
 use crate::preflight::Demand;
+use crate::quotas::{self, PublishedQuota};
 use crate::settings::CloudSettings;
 use crate::site::Site;
 use crate::sizes::MachineType;
@@ -37,6 +38,11 @@ pub trait Cloud: Resources + Sized + 'static {
 
     /// The problems in the site's settings that the schema cannot express. `zones` also has those of the groups.
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem>;
+
+    /// The quotas that `castrum validate` counts.
+    fn quotas() -> &'static [PublishedQuota] {
+        quotas::of_cloud(Self::NAME)
+    }
 
     /// Creates the API clients. Must succeed while the API is unreachable.
     async fn open(site: Site, settings: Self::Settings) -> Result<Self, Failure>;

@@ -21,6 +21,7 @@ pub mod json;
 pub mod labels;
 pub mod objects;
 pub mod preflight;
+pub mod quotas;
 pub mod settings;
 pub mod sizes;
 pub mod status;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::cloud::Cloud;
+use crate::quotas;
 
 /// The settings of a cloud site.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -46,6 +47,9 @@ pub struct CloudSettings {
     /// Whether machines and load balancers have only private addresses. Castrum then needs a route to the network, or
     /// the site's `bastion`.
     pub private: bool,
+    /// The account's quotas, by [`PublishedQuota::setting`](quotas::PublishedQuota::setting).
+    #[schemars(skip)]
+    pub quotas: BTreeMap<String, usize>,
     /// The region.
     #[schemars(length(min = 1))]
     pub region: Option<String>,
@@ -174,9 +178,19 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
         problems.extend(C::validate(&parsed, &request.zones));
     }
 
+    let exceeded = match (&request.layout, parse("the site", &request.settings)) {
+        (Some(layout), Ok(parsed)) => quotas::check(C::quotas(), &parsed, layout),
+        _ => quotas::Exceeded::default(),
+    };
+    problems.extend(exceeded.errors);
+
+    let mut own_schema = schema::<C::Settings>();
+    own_schema["properties"]["quotas"] = quotas::schema(C::quotas());
+
     Validation {
-        schema: schemas(schema::<C::Settings>(), C::SCHEMA_PATCH),
+        schema: schemas(own_schema, C::SCHEMA_PATCH),
         problems,
+        quota_warnings: exceeded.warnings,
         ranges: cidr.and_then(Value::as_str).map(str::to_owned).into_iter().collect(),
         firewalls: true,
         creates_network,

@@ -398,6 +398,30 @@ pub(super) fn host_rules(blueprint: &Blueprint, stack: &Stack, group: &Group) ->
     merge_ranges(site.rules(group.role, &[group]).into_iter().filter(is_wanted).collect())
 }
 
+/// The firewall, the load balancers and the number of machines that a site needs in a cloud.
+#[derive(Debug)]
+pub struct CloudLayout {
+    pub firewall: FirewallSpec,
+    pub load_balancers: Vec<LoadBalancerSpec>,
+    pub machines: BTreeMap<Role, u32>,
+}
+
+impl CloudLayout {
+    /// Needs neither a lock file nor a provider. Assumes that the site has load balancers.
+    pub fn of(blueprint: &Blueprint, stack: &Stack, site: &SiteName) -> Self {
+        let kinds = vec![ResourceKind::Firewall, ResourceKind::LoadBalancer];
+        let capabilities = Capabilities { kinds, ..Capabilities::default() };
+        let site = Infrastructure { blueprint, stack, site, capabilities: &capabilities };
+
+        let count = |role| site.groups_with(role).iter().map(|group| group.count).sum();
+        Self {
+            firewall: site.firewall(),
+            load_balancers: Role::ALL.into_iter().filter_map(|role| site.balancer_spec(role)).collect(),
+            machines: Role::ALL.map(|role| (role, count(role))).into(),
+        }
+    }
+}
+
 /// The name of the load balancer in front of the nodes of `role`, if they get one.
 pub fn balancer_name(role: Role) -> Option<&'static str> {
     match role {

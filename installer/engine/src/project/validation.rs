@@ -14,7 +14,10 @@ use castrum_model::names::{GroupName, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_model::resource::ListedHost;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest, search_dirs};
+use castrum_planner::desired::CloudLayout;
+use castrum_provider::{
+    EXECUTABLE_PREFIX, Executable, SiteLayout, Validation, ValidationRequest, search_dirs,
+};
 use castrum_state::keyring::Administrators;
 use serde_json::{Value, json};
 
@@ -59,11 +62,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
                 let parent = ["sites", name.as_str(), "settings"];
                 problems
                     .extend(check_site(&site.settings).into_iter().map(|problem| locate(problem, &parent)));
-
-                let keys = ["sites", name.as_str(), "provider"];
-                let message = format!("the settings of site `{name}` were not fully validated: {reason}");
-                let hint = unusable_provider_hint(&site.provider, &reason);
-                problems.push(problem_at(&keys, Code::Advice, message, &hint));
+                problems.push(unchecked_site(name, site, &reason));
                 Validation::default()
             }
         };
@@ -79,7 +78,46 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     problems.extend(endpoints::check(blueprint, &answers, stack.has_wireguard()));
     problems.extend(check_ingress_address(blueprint, stack, &answers));
     problems.extend(blueprint.groups.iter().filter_map(|(name, group)| check_open_ports(stack, name, group)));
+
+    if problems.iter().all(|problem| problem.code.is_warning()) {
+        for (name, _) in answers.iter().filter(|(_, answer)| answer.firewalls) {
+            problems.extend(check_quotas(blueprint, stack, name, &answers));
+        }
+    }
     (problems, answers)
+}
+
+/// Asks a site's provider to count the site's resources against its quotas. This is a second request, because the firewall
+/// depends on the `answers` for all other sites.
+fn check_quotas(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    name: &SiteName,
+    answers: &BTreeMap<SiteName, Validation>,
+) -> Vec<Problem> {
+    let mut completed = blueprint.clone();
+    site_networks::complete_node_ranges(&mut completed, answers);
+    let CloudLayout { firewall, load_balancers, machines } = CloudLayout::of(&completed, stack, name);
+
+    let site = &blueprint.sites[name];
+    let layout = Some(SiteLayout { firewall, load_balancers, machines });
+    let request = ValidationRequest { layout, ..request_for(blueprint, name, site) };
+    let answer = match ask_provider(&site.provider, name, &request) {
+        Ok(answer) => answer,
+        Err(reason) => return vec![unchecked_site(name, site, &reason)],
+    };
+
+    let parent = ["sites", name.as_str(), "settings"];
+    let errors = answer.problems.into_iter().map(|problem| locate(problem, &parent));
+    let warning = |problem| Problem { code: Code::Advice, ..locate(problem, &parent) };
+    errors.chain(answer.quota_warnings.into_iter().map(warning)).collect()
+}
+
+/// The warning that a site's provider gave no usable answer.
+fn unchecked_site(name: &SiteName, site: &Site, reason: &str) -> Problem {
+    let message = format!("the settings of site `{name}` were not fully validated: {reason}");
+    let hint = unusable_provider_hint(&site.provider, reason);
+    problem_at(&["sites", name.as_str(), "provider"], Code::Advice, message, &hint)
 }
 
 fn check_administrators(blueprint: &Blueprint) -> Vec<Problem> {
@@ -190,6 +228,7 @@ fn request_for(blueprint: &Blueprint, name: &SiteName, site: &Site) -> Validatio
             .map(|(name, group)| (name.clone(), group.settings.clone()))
             .collect(),
         hosts: hosts.filter_map(ListedHost::inventory).cloned().collect(),
+        layout: None,
     }
 }
 

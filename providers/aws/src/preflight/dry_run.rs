@@ -12,6 +12,7 @@ use crate::cloud::Aws;
 use crate::failure::{ApiError, SdkResult};
 use crate::resources::address::ADDRESS;
 use crate::resources::firewall::Members;
+use crate::resources::machine::attachments::group_ids;
 use crate::resources::machine::launch;
 use crate::resources::{address, firewall, network, volume};
 
@@ -80,16 +81,14 @@ async fn check_launch(aws: &Aws, demand: &Demand<'_>, machine: &NewMachine<'_>) 
         let zone = spec.zone.as_deref().unwrap_or_default();
         subnet = if_created(aws.subnet_id(spec.attached.network.as_deref(), zone, options.is_public).await)?;
     }
-    let mut group = None;
+    let mut groups = None;
     if let (Some(_), Some(firewall)) = (&subnet, &spec.attached.firewall) {
-        group = if_created(
-            aws.resolve(ResourceKind::Firewall, firewall, &Members::Machines(spec.role).part()).await,
-        )?;
+        groups = if_created(group_ids(aws, firewall, spec.role).await)?;
     }
 
     let names_vpc = subnet.is_some();
     let path = aws.site.path(ResourceKind::Machine, spec.node.as_str());
-    let call = launch::create_call(aws, &path, spec, subnet, group).await?;
+    let call = launch::create_call(aws, &path, spec, subnet, groups).await?;
     let Err(failure) = verdict(call.dry_run(true).send().await.classify("RunInstances"), names_vpc) else {
         return Ok(());
     };
@@ -119,8 +118,8 @@ fn verdict<T>(response: Result<T, ApiError>, names_vpc: bool) -> Result<(), Fail
     }
 }
 
-/// The ID of an object, or `None` if the plan has yet to create it.
-fn if_created(id: Result<String, Failure>) -> Result<Option<String>, Failure> {
+/// The IDs of objects, or `None` if the plan has yet to create them.
+fn if_created<T>(id: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match id {
         Err(failure) if failure.class == FailureClass::NotReady => Ok(None),
         id => id.map(Some),

@@ -1,17 +1,23 @@
-//! Firewalls: one security group for each role and for each load balancer. A digest of a group's rules in a tag reveals
-//! manual changes.
+//! Firewalls: one security group for each role and for each load balancer, and one that all machines share. A digest of a
+//! group's rules in a tag reveals manual changes.
+//!
+//! AWS limits the rules of a group, and a rule has one source. The shared group lets one rule admit all nodes.
 
 mod rules;
+mod transition;
 
 use std::collections::BTreeMap;
 
 use aws_sdk_ec2::operation::create_security_group::builders::CreateSecurityGroupFluentBuilder;
 use aws_sdk_ec2::types::{Filter, ResourceType, SecurityGroup};
 use castrum_kit::failure::{name_conflict, require_unused};
+use castrum_kit::quotas::Usage;
+use castrum_kit::settings::CloudSettings;
 use castrum_kit::status::{StatusBuilder, change_of};
 use castrum_model::names::{Digest, ResourcePath, Role};
+use castrum_model::network::{AGENT_PORT, Ipv4Net, PortRange, Protocol};
 use castrum_provider::{
-    Change, EnsureRequest, Failure, FirewallRule, FirewallSpec, ObservedResource, TrafficSource,
+    Change, EnsureRequest, Failure, FirewallRule, FirewallSpec, ObservedResource, SiteLayout, TrafficSource,
 };
 use futures_util::future::join_all;
 
@@ -20,15 +26,23 @@ use crate::create::{all_ok, choose};
 use crate::failure::{NOT_FOUND, SdkResult};
 use crate::labels::{pending, with_state};
 use crate::list::{OwnedObject, Scope};
+use crate::quotas::RULES_PER_GROUP;
 use crate::resources::firewall::rules::{Rule, Rules, Source};
+use crate::resources::firewall::transition::{Step, Transition};
+use crate::resources::machine::attachments::join_group;
 use crate::resources::network::ANY_IPV4;
 
 /// The members of a security group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Members {
+    AllMachines,
     Machines(Role),
     Balancer(Role),
 }
+
+/// Every node admits all others to its node agent, so the shared group holds that rule. This also frees the room that a
+/// full group needs to change its other rules.
+const NODE_AGENT: PortRange = PortRange { protocol: Protocol::Tcp, first: AGENT_PORT, last: AGENT_PORT };
 
 /// The group that holds the firewall's spec tag.
 const MAIN: Members = Members::Machines(Role::Master);
@@ -42,8 +56,13 @@ const OTHERS: [Members; 4] = [
 type Groups = BTreeMap<Members, OwnedObject<SecurityGroup>>;
 
 impl Members {
+    fn all() -> impl Iterator<Item = Self> {
+        [MAIN, Self::AllMachines].into_iter().chain(OTHERS)
+    }
+
     pub(crate) fn part(self) -> String {
         match self {
+            Self::AllMachines => "shared-group".to_owned(),
             Self::Machines(role) => format!("{role}-group"),
             Self::Balancer(role) => format!("{role}-balancer-group"),
         }
@@ -83,7 +102,7 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
 
     let mut status = aws.status(main);
     let mut has_current_admin = true;
-    for members in [MAIN].into_iter().chain(OTHERS) {
+    for members in Members::all() {
         let part = members.part();
         let Some(group) = members.find(groups) else {
             status.add_problem(format!("its {part} is missing"));
@@ -116,39 +135,68 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
 }
 
 /// The rules for one group. A load balancer admits the same clients as its machines, on the ports that it uses.
-fn desired_rules(aws: &Aws, spec: &FirewallSpec, members: Members, groups: &Groups) -> Rules {
+fn desired_rules(
+    admin: &[Ipv4Net],
+    spec: &FirewallSpec,
+    members: Members,
+    id_of: impl Fn(Members) -> String,
+) -> Rules {
+    let group = |members| Source::Group(id_of(members));
+    if members == Members::AllMachines {
+        let admits_nodes = spec
+            .rules
+            .iter()
+            .any(|rule| rule.from == TrafficSource::Nodes && overlap(rule.ports, NODE_AGENT));
+        return admits_nodes.then(|| Rule::new(NODE_AGENT, group(members))).into_iter().collect();
+    }
+
     let is_balanced = |rule: &FirewallRule| {
         spec.rules.iter().any(|other| {
-            let ports = other.ports;
-            let overlaps = ports.protocol == rule.ports.protocol
-                && ports.first <= rule.ports.last
-                && rule.ports.first <= ports.last;
-            other.from == TrafficSource::LoadBalancer && other.to == rule.to && overlaps
+            other.from == TrafficSource::LoadBalancer
+                && other.to == rule.to
+                && overlap(other.ports, rule.ports)
         })
     };
-    let applies = |rule: &&FirewallRule| match members {
-        Members::Machines(role) => rule.to == role,
-        Members::Balancer(role) => {
-            rule.to == role && rule.from != TrafficSource::LoadBalancer && is_balanced(rule)
+    let applies = |rule: &&FirewallRule| {
+        if members == Members::Balancer(rule.to) {
+            return rule.from != TrafficSource::LoadBalancer && is_balanced(rule);
         }
+        let is_shared = rule.from == TrafficSource::Nodes && rule.ports == NODE_AGENT;
+        members == Members::Machines(rule.to) && !is_shared
     };
 
-    let group = |members: Members| groups.get(&members).map(|group| Source::Group(group.id.clone()));
     let mut rules = Rules::new();
     for rule in spec.rules.iter().filter(applies) {
-        let sources: Vec<_> = match &rule.from {
-            TrafficSource::Nodes => Role::ALL.into_iter().map(Members::Machines).filter_map(group).collect(),
-            TrafficSource::Role(role) => group(Members::Machines(*role)).into_iter().collect(),
-            TrafficSource::LoadBalancer => group(Members::Balancer(rule.to)).into_iter().collect(),
-            TrafficSource::Admin => {
-                aws.site.settings.admin.iter().map(|range| Source::V4(range.to_string())).collect()
-            }
+        let sources = match &rule.from {
+            TrafficSource::Nodes => vec![group(Members::AllMachines)],
+            TrafficSource::Role(role) => vec![group(Members::Machines(*role))],
+            TrafficSource::LoadBalancer if rule.to == Role::Agent => Vec::new(),
+            TrafficSource::LoadBalancer => vec![group(Members::Balancer(rule.to))],
+            TrafficSource::Admin => admin.iter().map(|range| Source::V4(range.to_string())).collect(),
             TrafficSource::Cidr(range) => vec![Source::V4(range.clone())],
             TrafficSource::Anywhere => vec![Source::V4(ANY_IPV4.to_owned()), Source::V6("::/0".to_owned())],
         };
         rules.extend(sources.into_iter().map(|source| Rule::new(rule.ports, source)));
     }
     rules
+}
+
+fn overlap(one: PortRange, other: PortRange) -> bool {
+    one.protocol == other.protocol && one.first <= other.last && other.first <= one.last
+}
+
+/// The inbound rules that each group needs. AWS counts those for IPv6 separately, and they are never more.
+pub(crate) fn rule_usage(settings: &CloudSettings, layout: &SiteLayout) -> Vec<Usage> {
+    let usage = |members| {
+        let subject = match members {
+            Members::AllMachines => "the shared security group".to_owned(),
+            Members::Machines(role) => format!("the security group of the {role}s"),
+            Members::Balancer(role) => format!("the security group of the {role}s' load balancer"),
+        };
+        let rules = desired_rules(&settings.admin, &layout.firewall, members, Members::part);
+        Usage { subject, count: rules.iter().filter(|rule| !rule.is_ipv6()).count() }
+    };
+    Members::all().map(usage).collect()
 }
 
 /// Creates the security groups if needed and reconciles their rules with the spec.
@@ -159,25 +207,45 @@ pub(crate) async fn ensure(
 ) -> Result<Change, Failure> {
     let path = &request.path;
     let vpc = aws.vpc_id(spec.network.as_deref()).await?;
-    let mut before = aws.groups_without_controller_rules(Scope::One(path)).await?;
-    before.retain(|group| group.inner.vpc_id() == Some(&vpc));
+    let mut listed = aws.groups(Scope::One(path)).await?;
+    listed.retain(|group| group.inner.vpc_id() == Some(&vpc));
+    let before = aws.without_controller_rules(listed.clone()).await?;
 
-    let groups = join_all(
-        [MAIN].into_iter().chain(OTHERS).map(|members| ensure_group(aws, path, members, &vpc, &before)),
-    );
+    let groups = join_all(Members::all().map(|members| ensure_group(aws, path, members, &vpc, &before)));
     let groups: Groups = all_ok(groups.await)?.into_iter().collect();
+    let rules_of =
+        |members| desired_rules(&aws.site.settings.admin, spec, members, |source| groups[&source].id.clone());
+    let shared = &groups[&Members::AllMachines];
+    let shared_rules = rules_of(Members::AllMachines);
 
-    let update = |members: Members, tags| {
+    let update_rules = |members: Members| {
         let group = &groups[&members];
-        let rules = desired_rules(aws, spec, members, &groups);
-        Box::pin(async move {
-            let has_changed = ensure_rules(aws, group, &rules).await?;
-            Ok(aws.retag(group, with_state(tags, &state(aws, &rules))).await? || has_changed)
-        })
+        // The cloud controller manager's rules count against the quota too.
+        let used = members.find(&listed).map_or(0, |group| ingress(&group.inner).len());
+        let transition = Transition {
+            existing: &ingress(&group.inner),
+            desired: &rules_of(members),
+            shared_group: &shared.id,
+            shared_rules: &shared_rules,
+            room: RULES_PER_GROUP.saturating_sub(used),
+        };
+        Box::pin(change_rules(aws, group, transition.steps()))
     };
-    let mut changes =
-        all_ok(join_all(OTHERS.map(|members| update(members, aws.tags(path, &members.part())))).await)?;
-    changes.push(update(MAIN, aws.final_tags(request, &MAIN.part())).await?);
+    let record = |members: Members, tags| {
+        Box::pin(aws.retag(&groups[&members], with_state(tags, &state(aws, &rules_of(members)))))
+    };
+    let record_part = |members: Members| record(members, aws.tags(path, &members.part()));
+
+    // The machines must be in the shared group before the other groups rely on it.
+    let mut changes = vec![update_rules(Members::AllMachines).await?];
+    if shared.label.is_pending() && !before.is_empty() {
+        Box::pin(join_group(aws, &shared.id, &vpc)).await?;
+    }
+
+    changes.extend(all_ok(join_all([MAIN].into_iter().chain(OTHERS).map(update_rules)).await)?);
+    changes.extend(all_ok(join_all(OTHERS.map(record_part)).await)?);
+    changes.push(record_part(Members::AllMachines).await?);
+    changes.push(record(MAIN, aws.final_tags(request, &MAIN.part())).await?);
     Ok(change_of(MAIN.find(&before).is_none(), changes.contains(&true)))
 }
 
@@ -211,25 +279,27 @@ async fn ensure_group(
     Ok((members, aws.create_once(path, &part, create, list).await?))
 }
 
-/// Makes the inbound rules match `desired` and allows all outbound traffic. Returns whether anything changed.
-async fn ensure_rules(
+/// Changes the inbound rules and allows all outbound traffic. Returns whether anything changed.
+async fn change_rules(
     aws: &Aws,
     group: &OwnedObject<SecurityGroup>,
-    desired: &Rules,
+    steps: Vec<Step>,
 ) -> Result<bool, Failure> {
-    let existing = ingress(&group.inner);
-    if !desired.is_subset(&existing) {
-        let call = aws.ec2.authorize_security_group_ingress().group_id(&group.id);
-        let call = call.set_ip_permissions(Some(rules::to_authorize(&(desired - &existing))));
-        call.send().await.classify("AuthorizeSecurityGroupIngress")?;
+    for step in &steps {
+        if !step.authorize.is_empty() {
+            let call = aws.ec2.authorize_security_group_ingress().group_id(&group.id);
+            let call = call.set_ip_permissions(Some(rules::to_authorize(&step.authorize)));
+            call.send().await.classify("AuthorizeSecurityGroupIngress")?;
+        }
+        revoke(aws, &group.id, &step.revoke).await?;
     }
-    revoke(aws, &group.id, &(&existing - desired)).await?;
+
     if !allows_all_egress(&group.inner) {
         let call = aws.ec2.authorize_security_group_egress().group_id(&group.id);
         let call = call.set_ip_permissions(Some(rules::to_authorize(&[all_egress()].into())));
         call.send().await.classify("AuthorizeSecurityGroupEgress")?;
     }
-    Ok(existing != *desired || !allows_all_egress(&group.inner))
+    Ok(!steps.is_empty() || !allows_all_egress(&group.inner))
 }
 
 async fn revoke(aws: &Aws, group: &str, rules: &Rules) -> Result<(), Failure> {

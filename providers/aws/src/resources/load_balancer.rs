@@ -55,6 +55,11 @@ fn forwardings(spec: &LoadBalancerSpec) -> Vec<Forwarding> {
     by_number.map(forwarding).collect()
 }
 
+/// The number of listeners, each of which has one target group.
+pub(crate) fn listener_count(spec: &LoadBalancerSpec) -> usize {
+    forwardings(spec).len()
+}
+
 /// A short digest of a set of port suffixes, for the state tag.
 fn ports_digest(suffixes: impl Iterator<Item = String>) -> String {
     Digest::of_json(&suffixes.collect::<BTreeSet<_>>()).short().to_owned()

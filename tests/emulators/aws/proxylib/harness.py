@@ -8,6 +8,7 @@ import re
 from . import account
 from .traffic import Traffic
 from .controllers import Controllers
+from .upgrade import Upgrade
 
 ZONES = ["eu-central-1a", "eu-central-1b"]
 IMAGE = "ami-0c1e0a8e5d3f4b202"
@@ -58,7 +59,7 @@ def form(prefix, tags):
     return {f"{prefix}.{n}.{name}": text for n, pair in pairs for name, text in zip(("Key", "Value"), pair)}
 
 
-class Harness(Traffic):
+class Harness(Traffic, Upgrade):
     """Each method `test_NAME` serves `/_test/NAME`."""
 
     def __init__(self, emulator, region):

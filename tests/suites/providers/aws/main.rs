@@ -8,12 +8,14 @@
 mod access;
 mod api_faults;
 mod commands;
+mod firewall;
 mod guards;
 mod machines;
 mod network;
 mod partial_states;
 mod preflight;
 mod proxy;
+mod quotas;
 mod replacement;
 mod secrets;
 mod support;

@@ -7,14 +7,9 @@ use castrum_provider::Provider as _;
 use castrum_tests::moto::{Emulator, MotoCluster};
 use serde_json::json;
 
-use crate::support::{NETWORK, apply, assert_nothing_to_do, converged, minimal, request, set_site_setting};
-
-/// The lines of the account's inventory that start with `kind` and belong to the cluster.
-async fn inventory(harness: &MotoCluster, kind: &str) -> Vec<String> {
-    let lines: Vec<String> =
-        serde_json::from_value(harness.emulator.test("inventory", json!({})).await).unwrap();
-    lines.into_iter().filter(|line| line.starts_with(&format!("{kind}<0123"))).collect()
-}
+use crate::support::{
+    NETWORK, apply, assert_nothing_to_do, converged, inventory, minimal, request, set_site_setting,
+};
 
 /// For each private subnet, the letters of its zone and of the zone of its NAT gateway, as in `ba`.
 async fn nat_routes(harness: &MotoCluster) -> Vec<String> {

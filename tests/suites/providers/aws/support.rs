@@ -65,6 +65,13 @@ pub async fn id_of(harness: &MotoCluster, path: &str) -> String {
     harness.cloud.observe().await.resources[&path.parse().unwrap()].id.clone()
 }
 
+/// The lines of the account's inventory that start with `kind` and belong to the cluster.
+pub async fn inventory(harness: &MotoCluster, kind: &str) -> Vec<String> {
+    let lines: Vec<String> =
+        serde_json::from_value(harness.emulator.test("inventory", json!({})).await).unwrap();
+    lines.into_iter().filter(|line| line.starts_with(&format!("{kind}<0123"))).collect()
+}
+
 /// The text of each XML element with this name.
 pub fn elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     xml.split(&format!("<{name}>")).skip(1).filter_map(|rest| Some(rest.split_once('<')?.0)).collect()

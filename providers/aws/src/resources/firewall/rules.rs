@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{IpPermission, IpRange, Ipv6Range, PrefixListId, UserIdGroupPair};
 use castrum_model::names::Digest;
-use castrum_model::network::PortRange;
+use castrum_model::network::{PortRange, overlap, parse_cidr};
 
 /// The description that Castrum gives its rules, to tell them from manually added ones.
 const RULE_DESCRIPTION: &str = "castrum";
@@ -36,6 +36,31 @@ impl Rule {
 
     pub(crate) fn everything(source: Source) -> Self {
         Self { protocol: "-1".to_owned(), from: -1, to: -1, source }
+    }
+
+    pub(crate) fn is_ipv6(&self) -> bool {
+        matches!(self.source, Source::V6(_))
+    }
+
+    /// The ID of the security group that is the source, if any.
+    pub(crate) fn source_group(&self) -> Option<&str> {
+        if let Source::Group(id) = &self.source { Some(id) } else { None }
+    }
+
+    pub(crate) fn with_source(&self, source: Source) -> Self {
+        Self { source, ..self.clone() }
+    }
+
+    /// Whether both rules may allow the same packet. The members of a group may have any address.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let shares_ports = self.protocol == other.protocol && self.from <= other.to && other.from <= self.to;
+        let shares_sources = match (&self.source, &other.source) {
+            (Source::V4(one), Source::V4(other)) => {
+                parse_cidr(one).zip(parse_cidr(other)).is_none_or(|(one, other)| overlap(one, other))
+            }
+            _ => true,
+        };
+        shares_ports && shares_sources
     }
 }
 

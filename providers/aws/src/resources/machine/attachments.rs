@@ -1,17 +1,19 @@
-//! The security group, address, volumes and target groups of an instance. A digest of each in a tag reveals drift.
+//! The security groups, address, volumes and target groups of an instance. A digest of each in a tag reveals drift.
 
 use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{Address, Instance, Volume};
 use castrum_kit::failure::require_unused;
+use castrum_kit::labels::Labels;
 use castrum_kit::status::StatusBuilder;
 use castrum_kit::wait::Backoff;
-use castrum_model::names::{Digest, ResourceKind, ResourcePath};
+use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
 use castrum_provider::{Failure, MachineSpec};
 
-use super::root_volume;
+use super::{live, root_volume};
 use crate::cloud::Aws;
 use crate::failure::SdkResult;
+use crate::labels::with_state;
 use crate::list::{OwnedObject, Scope};
 use crate::resources::address::{self, ADDRESS};
 use crate::resources::firewall::Members;
@@ -23,7 +25,7 @@ use crate::resources::volume::{self, VOLUME};
 #[derive(Debug)]
 pub(super) struct AttachmentIds {
     pub(super) subnet: String,
-    pub(super) group: String,
+    pub(super) groups: Vec<String>,
     address: Option<String>,
     volumes: Vec<String>,
     targets: Vec<String>,
@@ -38,9 +40,9 @@ fn digest<T: AsRef<str>>(subject: &str, ids: impl IntoIterator<Item = T>) -> Str
 impl AttachmentIds {
     /// The value of the state tag for an instance that is attached as declared.
     pub(super) fn state(&self) -> String {
-        let Self { group, address, volumes, targets, .. } = self;
+        let Self { groups, address, volumes, targets, .. } = self;
         [
-            digest("group", [group]),
+            digest("group", groups),
             digest("address", address),
             digest("volumes", volumes),
             digest("targets", targets),
@@ -87,7 +89,7 @@ pub(super) fn check(
     }
 
     let mut require = |digest: String, problem| status.require(is_recorded(instance, &digest), problem);
-    require(digest("group", groups_of(&instance.inner)), "its security groups differ from the declared one");
+    require(digest("group", groups_of(&instance.inner)), "its security groups differ from the declared ones");
 
     if let Some(addresses) = related.addresses {
         let held = addresses.iter().filter(|address| address.inner.instance_id() == Some(&instance.id));
@@ -129,7 +131,7 @@ pub(super) async fn resolve(
 
     let mut ids = AttachmentIds {
         subnet: aws.subnet_id(attached.network.as_deref(), zone, aws.site.options(spec).is_public).await?,
-        group: aws.resolve(ResourceKind::Firewall, firewall, &Members::Machines(spec.role).part()).await?,
+        groups: group_ids(aws, firewall, spec.role).await?,
         address: None,
         volumes: Vec::new(),
         targets: Vec::new(),
@@ -147,21 +149,67 @@ pub(super) async fn resolve(
     Ok(ids)
 }
 
+/// The IDs of the security groups for a machine of `role`.
+pub(crate) async fn group_ids(aws: &Aws, firewall: &str, role: Role) -> Result<Vec<String>, Failure> {
+    let mut ids = Vec::new();
+    for members in [Members::Machines(role), Members::AllMachines] {
+        ids.push(aws.resolve(ResourceKind::Firewall, firewall, &members.part()).await?);
+    }
+    Ok(ids)
+}
+
 /// Reconciles the attachments of a running instance. Returns whether anything changed.
 pub(super) async fn ensure(
     aws: &Aws,
     instance: &OwnedObject<Instance>,
     attached: &AttachmentIds,
 ) -> Result<bool, Failure> {
-    let mut has_changed = groups_of(&instance.inner) != BTreeSet::from([attached.group.as_str()]);
-    if has_changed {
-        let call = aws.ec2.modify_instance_attribute().instance_id(&instance.id).groups(&attached.group);
-        call.send().await.classify("ModifyInstanceAttribute")?;
-    }
+    let groups = attached.groups.iter().map(String::as_str).collect();
+    let mut has_changed = ensure_groups(aws, instance, &groups).await?;
     has_changed |= ensure_address(aws, &instance.id, attached.address.as_deref()).await?;
     has_changed |= ensure_volumes(aws, instance, &attached.volumes).await?;
     has_changed |= ensure_targets(aws, instance, &attached.targets).await?;
     Ok(has_changed)
+}
+
+async fn ensure_groups(
+    aws: &Aws,
+    instance: &OwnedObject<Instance>,
+    desired: &BTreeSet<&str>,
+) -> Result<bool, Failure> {
+    if groups_of(&instance.inner) == *desired {
+        return Ok(false);
+    }
+    let call = aws.ec2.modify_instance_attribute().instance_id(&instance.id);
+    let call = call.set_groups(Some(desired.iter().map(ToString::to_string).collect()));
+    call.send().await.classify("ModifyInstanceAttribute")?;
+    Ok(true)
+}
+
+/// Adds the site's instances in `vpc` to a new security group, and waits until that has taken effect. Updates their state
+/// tags, so that the group does not count as drift.
+pub(crate) async fn join_group(aws: &Aws, group: &str, vpc: &str) -> Result<(), Failure> {
+    let listed = aws.instances(Scope::All).await?;
+    let mut instances = live(&listed);
+    instances.retain(|instance| instance.inner.vpc_id() == Some(vpc));
+
+    for instance in &instances {
+        let mut groups = groups_of(&instance.inner);
+        groups.remove(group);
+        let digest_without = digest("group", &groups);
+        groups.insert(group);
+        ensure_groups(aws, instance, &groups).await?;
+
+        if let Some(state) = instance.label.state().filter(|state| state.contains(&digest_without)) {
+            let state = state.replace(&digest_without, &digest("group", &groups));
+            aws.add_tags(vec![instance.id.clone()], &with_state(Labels::new(), &state)).await?;
+        }
+    }
+
+    if !instances.is_empty() {
+        tokio::time::sleep(aws.consistency_window()).await;
+    }
+    Ok(())
 }
 
 async fn ensure_address(aws: &Aws, instance: &str, desired: Option<&str>) -> Result<bool, Failure> {

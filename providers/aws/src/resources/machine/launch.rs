@@ -24,13 +24,13 @@ use crate::list::{OwnedObject, Scope};
 use crate::resources::volume::gib;
 
 /// Builds the `RunInstances` call, without user data and client token. Only a dry run may lack the IDs of the `subnet` and
-/// the security `group`.
+/// the security `groups`.
 pub(crate) async fn create_call(
     aws: &Aws,
     path: &ResourcePath,
     spec: &MachineSpec,
     subnet: Option<String>,
-    group: Option<String>,
+    groups: Option<Vec<String>>,
 ) -> Result<RunInstancesFluentBuilder, Failure> {
     let options = aws.site.options(spec);
     let instance_type = aws.site.machine_type(aws, spec).await?;
@@ -44,7 +44,7 @@ pub(crate) async fn create_call(
     let interface = InstanceNetworkInterfaceSpecification::builder()
         .device_index(0)
         .set_subnet_id(subnet)
-        .set_groups(group.map(|id| vec![id]))
+        .set_groups(groups)
         .associate_public_ip_address(options.is_public)
         .delete_on_termination(true);
 
@@ -114,7 +114,7 @@ pub(super) async fn launch(
 ) -> Result<String, Failure> {
     let path = &request.path;
     let user_data = BASE64_STANDARD.encode(castrum_kit::user_data(request)?);
-    let call = create_call(aws, path, spec, Some(attached.subnet.clone()), Some(attached.group.clone()));
+    let call = create_call(aws, path, spec, Some(attached.subnet.clone()), Some(attached.groups.clone()));
     let call = Box::pin(call).await?.user_data(user_data);
     let prefix = aws.token_prefix(path, INSTANCE);
     let first = next_attempt(&prefix, dead.iter().map(|instance| &instance.inner));
