@@ -188,6 +188,8 @@ pub struct Faults {
     pub held: BTreeSet<String>,
     /// Names of resources that stay visible after they are deleted.
     pub lingers: BTreeSet<String>,
+    /// Names of machines that can be deleted but not stopped, like spot instances on AWS.
+    pub unstoppable: BTreeSet<String>,
     /// Images that no longer exist: no machine can be created from them.
     pub missing_images: BTreeSet<String>,
     /// Nodes whose machines never boot.

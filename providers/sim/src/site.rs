@@ -371,6 +371,9 @@ impl PowerControl for Sim {
     }
 
     async fn set(&self, machine: &ResourcePath, desired: PowerState) -> Result<(), Failure> {
+        if desired == PowerState::Off && self.settings.faults.unstoppable.contains(&machine.name) {
+            return Err(Failure::unsupported(format!("{} cannot be stopped", machine.name)));
+        }
         self.call(CallClass::Power, Some(machine), |state, _| {
             power_of(state, machine)?;
             state.set_power(machine, desired);

@@ -147,6 +147,21 @@ fn reclaimed_machines_return_past_the_budget_and_lost_claims_are_named() {
 }
 
 #[test]
+fn hung_machine_that_cannot_be_stopped_is_replaced() {
+    Project::isolated(|project| {
+        let mut cluster = Cluster::new(project, json!({ "count": 1 }));
+        cluster.blueprint["sites"]["here"]["settings"]["faults"] = json!({ "unstoppable": ["masters-2"] });
+        cluster.project.apply(&cluster.blueprint);
+        let before = cluster.machines();
+        cluster.strike(&["masters-2"], World::hang);
+
+        assert_eq!(cluster.wait_out_timers().actions, ["replaced masters-2"]);
+        assert_ne!(cluster.machines(), before);
+        cluster.project.assert_converged();
+    });
+}
+
+#[test]
 fn many_silent_machines_still_pause_the_repairs() {
     Project::isolated(|project| {
         let mut cluster = Cluster::new(project, autoscaled(4));

@@ -32,14 +32,15 @@ static WATCH: Record = Record {
             key: "maxReplacementsPerDay",
             shape: Shape::Integer(0, 1000),
             presence: Presence::Default("3"),
-            description: "How many dead or deleted machines are replaced in any 24 hours.",
+            description: "How many dead or deleted machines are replaced in any 24 hours. Reclaimed spot and autoscaled machines do not count.",
             example: "0",
         },
         Field {
             key: "maxUnhealthy",
             shape: Shape::Text(StringFormat::Percentage),
             presence: Presence::Default("40%"),
-            description: "All repairs pause while more than this share of the nodes is down. One node is always allowed.",
+            description: "All repairs pause while more than this share of the nodes is down. One node is always allowed, and \
+                 machines that their provider reports as off or deleted do not count.",
             example: "20%",
         },
         Field {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_planner::lock::{ClusterState, RepairLog, StateChange};
 use castrum_planner::plan::Action;
-use castrum_provider::PowerState;
+use castrum_provider::{FailureClass, PowerState};
 use itertools::Itertools as _;
 
 use super::node_objects::{delete_node, observe_readiness};
@@ -261,18 +261,24 @@ pub(super) fn save(context: &Context, change: StateChange) -> Result<(), Error> 
     Ok(context.project.update_state(|record| record.state.apply(change))?)
 }
 
-/// Cuts the power of a machine, and fails unless its provider then reports it as off.
+/// Cuts the power of a machine that the plan deletes, and fails unless its provider then reports it as off. A machine that
+/// cannot be stopped, such as a spot instance on AWS, is deleted at once.
 async fn power_off(preview: &Preview, machine: &ResourcePath) -> Result<(), Error> {
     let name = &machine.name;
     let unconfirmed = || Error::refused(format!("the provider has not confirmed that {name} is off"));
-    let power =
-        preview.sites.provider_for(machine).and_then(|provider| provider.power()).ok_or_else(unconfirmed)?;
+    let provider = preview.sites.provider_for(machine).ok_or_else(unconfirmed)?;
+    let power = provider.power().ok_or_else(unconfirmed)?;
     let failed = |failure| Error::from_failure(&format!("failed to cut the power of {name}: "), failure);
 
     if power.state(machine).await.map_err(failed)? == PowerState::Off {
         return Ok(());
     }
-    power.kill(machine).await.map_err(failed)?;
+    match power.kill(machine).await {
+        Err(failure) if failure.class == FailureClass::Unsupported => {
+            return provider.remove(machine).await.map(drop).map_err(failed);
+        }
+        result => result.map_err(failed)?,
+    }
     if power.state(machine).await.map_err(failed)? == PowerState::Off { Ok(()) } else { Err(unconfirmed()) }
 }
 
@@ -300,7 +306,10 @@ pub(super) async fn reboot(
 
     let failed = |failure| Error::from_failure(&format!("failed to reboot {node}: "), failure);
     if power.set(machine, PowerState::Off).await.is_err() {
-        power.kill(machine).await.map_err(failed)?;
+        match power.kill(machine).await {
+            Err(failure) if failure.class == FailureClass::Unsupported => return Ok(false),
+            result => result.map_err(failed)?,
+        }
     }
     power.set(machine, PowerState::On).await.map_err(failed)?;
     Ok(true)
