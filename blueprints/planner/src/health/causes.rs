@@ -324,7 +324,10 @@ impl<'a> Analysis<'a> {
         let status = self.status(node).and_then(|status| status.components.get(name));
         let log = status.and_then(|status| main_log_line(&status.log));
         let unit = status.and_then(|status| status.checks.get(UNIT_CHECK));
-        let text = if log.is_some() && unit.is_some_and(|unit| unit.verdict != Verdict::Ok) {
+        let is_stopped = unit.is_some_and(|unit| unit.verdict != Verdict::Ok);
+        // A process that a signal has killed has not logged the reason.
+        let is_killed = problem.cause.as_ref().is_some_and(|cause| cause.contains("signal: "));
+        let text = if log.is_some() && is_stopped && !is_killed {
             "it does not start".to_owned()
         } else {
             problem.cause.clone().unwrap_or_else(|| problem.to_string())
