@@ -10,6 +10,7 @@ use crate::kubernetes::forgery::{ISSUE_KUBECONFIG, declare_tenant};
 use crate::kubernetes::http::through_ingress;
 use crate::kubernetes::workloads::await_page;
 use crate::kubernetes::{apply, assert_printed, await_ready_nodes, second_apply_changes_nothing};
+use crate::outages::MASTERS;
 use crate::volumes::assert_keeps_acknowledged_rows;
 use crate::world::{
     APPLY_TIMEOUT, RunningProcess, Scenario, TestCluster, run_scenarios, scenario, setup, teardown,
@@ -42,7 +43,6 @@ const SCENARIOS: &[Scenario] = &[
         world.run_ok(&["backup", "create"]);
         world.run_ok(&["backup", "verify"]);
     }),
-    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
@@ -63,7 +63,13 @@ fn previous_release_upgrades_in_place() {
     });
     world.set("software.web", json!({ "chart": "castrum/app", "namespace": "tenant", "values": values }));
     world.set("software.db", json!({ "chart": "castrum/postgresql" }));
-    run_scenarios("upgrade", &world, SCENARIOS);
+
+    let mut scenarios = SCENARIOS.to_vec();
+    if world.upstream.is_some() {
+        scenarios.push(scenario("next minor version", &moves_to_upstream_under_a_writer));
+    }
+    scenarios.push(teardown("destroy", &TestCluster::destroy_ok));
+    run_scenarios("upgrade", &world, &scenarios);
 }
 
 /// Returns the standard output of a command, which must succeed.
@@ -148,4 +154,25 @@ fn old_backups_are_restorable(world: &TestCluster) {
     world.run_ok(&["backup", "restore", database, "--yes"]);
     let sum = ["exec", "db-0", "--", "psql", "-qtAc", "SELECT sum(n) FROM earlier"];
     world.await_kubectl(&sum, |sum| sum.trim() == "500500");
+}
+
+/// The packaged 1.34 becomes upstream's 1.35, with upstream's containerd and etcd.
+fn moves_to_upstream_under_a_writer(world: &TestCluster) {
+    assert_keeps_acknowledged_rows(world, || {
+        for command in [&["upgrade", "--yes"][..], &["apply", "--commit", "--yes"]] {
+            let ran = world.start(command).wait(3 * APPLY_TIMEOUT);
+            assert_eq!(ran.code, 0, "{}", ran.tail());
+        }
+    });
+
+    let versions = node_versions(world);
+    let is_upgraded = |line: &&str| line.contains("v1.35.") && line.contains("containerd://2.");
+    assert_eq!(versions.lines().filter(is_upgraded).count(), 4, "{versions}");
+    for master in MASTERS {
+        let etcd = world.exec(master, "/proc/$(systemctl show -P MainPID castrum-etcd)/exe --version");
+        assert!(etcd.contains("etcd Version: 3.6."), "{master} runs {etcd}");
+    }
+
+    workloads_answer(world);
+    second_apply_changes_nothing(world);
 }
