@@ -1,7 +1,7 @@
 //! The encrypted network between the nodes: the list of peers that the masters serve, and each node's report.
 //!
 //! A node reports only its public key. The CLI decides which addresses belong to that key, and signs the list into the masters'
-//! manifests. `docs/decisions/0045-wireguard.md` has the reasons.
+//! manifests. `docs/design/network.md` has the reasons.
 
 use std::collections::BTreeMap;
 use std::fmt;

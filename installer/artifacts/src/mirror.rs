@@ -1,4 +1,4 @@
-//! Resolves and downloads Debian packages without apt (docs/decisions/0017-packages-without-apt.md).
+//! Resolves and downloads Debian packages without apt (docs/design/platform.md).
 //!
 //! A release is resolved from the first of: package lists that an earlier command cached, the shipped pins if they
 //! cover all requested packages, and the mirror's current package lists.

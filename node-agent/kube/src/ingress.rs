@@ -2,7 +2,7 @@
 //!
 //! Traefik lists all Secrets that it may read, and trusts every object. So the gateway reviews the tenants' Ingresses,
 //! `HTTPRoutes` and Middlewares, and serves Traefik objects of its own making, with only the Secrets that those need.
-//! No request of an ingress node reaches the API. See `docs/decisions/0041-routes.md`.
+//! No request of an ingress node reaches the API. See `docs/design/network.md`.
 
 mod admission;
 mod backends;

@@ -1,5 +1,5 @@
 //! Creates, changes and deletes machines and disks with `azure_mgmt_compute`. No other module uses that crate, which is
-//! no longer maintained. See docs/decisions/0012-azure-sdk.md.
+//! no longer maintained. See docs/design/providers.md.
 
 use std::fmt;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustls::crypto::CryptoProvider;
 
 /// Returns the provider that is built on `ring`. It has no post-quantum key exchange.
-#[expect(deprecated, reason = "see docs/decisions/0004-libraries.md")]
+#[expect(deprecated, reason = "see docs/design/code.md")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -1,4 +1,4 @@
-//! Runs the conformance and `NetworkPolicy` tests of upstream Kubernetes. `docs/conformance.md` describes the suite.
+//! Runs the conformance and `NetworkPolicy` tests of upstream Kubernetes. `docs/testing.md` describes the suite.
 
 use std::fs::{self, File};
 use std::path::PathBuf;

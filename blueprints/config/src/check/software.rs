@@ -9,7 +9,7 @@ use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
 use crate::document::raw::RawRelease;
-use crate::software::{CATALOG, ChartRef, Release, ReleaseSource, SecretSource};
+use crate::software::{CATALOG, ChartRef, Release, ReleaseSource};
 
 const SOURCES: [&str; 2] = ["chart", "manifests"];
 
@@ -29,16 +29,11 @@ impl Validator<'_> {
             self.key_error(Code::Reserved, steps!["repositories", CATALOG], &message, "use another name");
         }
 
-        for (name, credentials) in &raw.repository_credentials {
+        for name in raw.repository_credentials.keys() {
             if !raw.repositories.get(name).is_some_and(|url| url.contains("://")) {
                 let message = format!("the blueprint has no remote repository {}", quote(name));
                 let path = steps!["repositoryCredentials", name.as_str()];
                 self.key_error(Code::UnknownReference, path, &message, "add its URL under `repositories`");
-            }
-            if matches!(credentials.password, SecretSource::Generated(_)) {
-                let message = "a repository's password cannot be generated";
-                let path = steps!["repositoryCredentials", name.as_str(), "password"];
-                self.error(Code::BadValue, path, message, "use `env:NAME` or `file:PATH`");
             }
         }
 

@@ -717,7 +717,7 @@ static REPOSITORY_CREDENTIALS: Record = Record {
         },
         Field {
             key: "password",
-            shape: Shape::Text(StringFormat::Secret),
+            shape: Shape::Text(StringFormat::Credential),
             presence: Presence::Required,
             description: "The password or token, as `env:NAME` or `file:PATH`. It is read only for a download.",
             example: "\"env:CHARTS_TOKEN\"",
@@ -1031,7 +1031,7 @@ static STATE: Record = Record {
             key: "lease",
             shape: Shape::Text(StringFormat::Duration),
             presence: Presence::Default("30s"),
-            description: "The lease duration, which is how long a killed command blocks other commands. A running \
+            description: "How long a killed command blocks other commands, from 3s to 10m. A running \
                  command renews its lease three times in this period, and stops if it cannot.",
             example: "30s",
         },

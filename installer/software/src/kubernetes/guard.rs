@@ -1,4 +1,4 @@
-//! Keeps tenants away from the records of Castrum's releases. See `docs/decisions/0033-release-records.md`.
+//! Keeps tenants away from the records of Castrum's releases. See `docs/design/software.md`.
 //!
 //! A label on the namespace reserves the name of a release. The admission policy in `guard.yaml` then lets only
 //! administrators write the Secrets that Helm would read for that name.

@@ -196,6 +196,6 @@ fn misconfigured(state: &StateBackendConfig, error: &Error) -> BackendError {
     BackendError::Refused {
         backend: state.to_string(),
         cause: format!("the environment {problem}"),
-        fix: Some("provide credentials as in docs/guides/teams.md"),
+        fix: Some("provide credentials as in docs/guides/state.md"),
     }
 }

@@ -1,4 +1,4 @@
-//! Gets a bucket's credentials from the provider of its cloud. See docs/decisions/0026-state-credentials.md.
+//! Gets a bucket's credentials from the provider of its cloud. See docs/design/state.md.
 
 use std::env;
 use std::sync::Arc;

@@ -152,7 +152,7 @@ const CLASSES: &[Class] = &[
         markers: &["169.254.169.254"],
         kind: Unreachable,
         cause: "no credentials were found in the environment",
-        fix: Some("provide credentials as in docs/guides/teams.md"),
+        fix: Some("provide credentials as in docs/guides/state.md"),
     },
 ];
 

@@ -1,7 +1,7 @@
 //! Gives hosts a certificate by ACME (RFC 8555), and then redirects them to HTTPS.
 //!
 //! One gateway runs the [`orders`] that the [`schedule`] allows. Every gateway derives the [`routes`] for Traefik from the
-//! stored results, and answers the pending challenge. See `docs/decisions/0036-https.md`.
+//! stored results, and answers the pending challenge. See `docs/design/network.md`.
 
 mod acme;
 pub mod orders;

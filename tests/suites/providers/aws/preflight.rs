@@ -115,9 +115,8 @@ fn documented_policy_allows_exactly_the_calls_in_the_code() {
     let mut calls: BTreeSet<_> = calls.filter_map(|rest| rest.split('"').next()).collect();
     assert!(calls.remove("GetCallerIdentity"), "this call needs no permission");
 
-    let page = fs::read_to_string(root.join("docs/providers/aws.md")).unwrap();
-    let (policy, _) = page.split_once("```json").unwrap().1.split_once("```").unwrap();
-    let policy: Value = serde_json::from_str(policy).unwrap();
+    let policy = fs::read(root.join("docs/providers/aws-policy.json")).unwrap();
+    let policy: Value = serde_json::from_slice(&policy).unwrap();
     let actions =
         policy["Statement"].as_array().unwrap().iter().flat_map(|one| one["Action"].as_array().unwrap());
     let actions = actions.map(|action| action.as_str().unwrap().split_once(':').unwrap());

@@ -1,8 +1,16 @@
 //! Generates the CLI, blueprint and stack pages in `docs/reference/`.
 
-use castrum_config::document::explain::explain;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+
+use castrum_config::document::explain::{Explanation, explain};
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
+use castrum_model::names::Role;
+use clap::builder::PossibleValue;
+use clap::{Arg, Command};
+use itertools::Itertools as _;
 
 use super::serde_types::{Definition, Definitions};
 use crate::markdown::{files, read, root};
@@ -28,95 +36,156 @@ fn table<const N: usize>(header: [&str; N], rows: &[[String; N]]) -> String {
     lines.join("\n")
 }
 
+/// A list item for a key, with facts such as its type in parentheses.
+fn entry(key: &str, facts: &[String], description: &str) -> String {
+    let facts = facts.iter().filter(|fact| !fact.is_empty()).join(", ");
+    let facts = if facts.is_empty() { facts } else { format!(" ({facts})") };
+    let separator = if description.is_empty() { "" } else { ": " };
+    format!("- `{key}`{facts}{separator}{}", description.trim().replace('\n', " "))
+}
+
 fn code_list(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
     items.into_iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ")
 }
 
+/// Every visible command with its full name, depth first.
+fn commands(name: String, command: &Command) -> Vec<(String, Command)> {
+    let children =
+        command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help");
+    let below: Vec<_> =
+        children.flat_map(|child| commands(format!("{name} {}", child.get_name()), child)).collect();
+    [vec![(name, command.clone())], below].concat()
+}
+
+/// The names and the description of each argument that a command does not inherit.
+fn arguments(name: &str, command: &Command) -> Vec<[String; 2]> {
+    let is_inherited = |arg: &Arg| name != "castrum" && (arg.is_global_set() || arg.get_id() == "help");
+    command.get_arguments().filter(|arg| !arg.is_hide_set() && !is_inherited(arg)).map(argument).collect()
+}
+
+fn argument(arg: &Arg) -> [String; 2] {
+    let mut names: Vec<_> = arg.get_short().iter().map(|short| format!("-{short}")).collect();
+    names.push(arg.to_string());
+    names.extend(arg.get_visible_aliases().iter().flatten().map(|alias| format!("--{alias}")));
+
+    let defaults = arg.get_default_values().iter().filter(|_| arg.get_action().takes_values());
+    let facts = [
+        ("one of", code_list(arg.get_possible_values().iter().map(PossibleValue::get_name))),
+        ("default:", code_list(defaults.map(|value| value.display()))),
+        ("variable:", code_list(arg.get_env().map(OsStr::display))),
+    ];
+    let facts = facts.iter().filter(|(_, values)| !values.is_empty());
+    let facts = facts.map(|(label, values)| format!("{label} {values}")).join("; ");
+
+    let help = arg.get_help().map_or_default(ToString::to_string);
+    [code_list(names), if facts.is_empty() { help } else { format!("{help} ({facts})") }]
+}
+
 /// Every command with its arguments, from the clap definition.
 pub fn cli() -> String {
+    let mut top = castrum::command();
+    top.build();
+    let commands = commands("castrum".to_owned(), &top);
+
+    let uses = commands.iter().flat_map(|(name, command)| arguments(name, command)).counts();
+    let repeated = uses.into_iter().filter(|([names, _], count)| names.starts_with("`-") && *count > 1);
+    // Of two meanings of one option, only the more frequent is shared.
+    let by_frequency =
+        repeated.sorted_by_key(|(row, count)| (row[0].clone(), Reverse(*count), row[1].clone()));
+    let shared: Vec<_> = by_frequency.map(|(row, _)| row).dedup_by(|one, other| one[0] == other[0]).collect();
+
     let mut blocks = vec![
         "The options of `castrum` itself apply to every command. See also the [exit codes](exit-codes.md)."
             .to_owned(),
     ];
-    let mut top = castrum::command();
-    top.build();
-    let mut pending = vec![("castrum".to_owned(), top)];
-    while let Some((name, mut command)) = pending.pop() {
+    for (name, mut command) in commands {
         blocks.push(format!("## {name}"));
         blocks.extend(command.get_long_about().or(command.get_about()).map(ToString::to_string));
-        blocks.push(format!("```text\n{}\n```", command.render_usage()));
 
-        let mut rows = Vec::new();
-        for arg in command.get_arguments() {
-            let is_inherited = name != "castrum" && (arg.is_global_set() || arg.get_id().as_str() == "help");
-            if arg.is_hide_set() || is_inherited {
-                continue;
-            }
-            let mut names: Vec<_> = arg.get_short().iter().map(|short| format!("-{short}")).collect();
-            names.push(arg.to_string());
-            names.extend(arg.get_visible_aliases().iter().flatten().map(|alias| format!("--{alias}")));
-            let mut help = arg.get_help().map_or_default(ToString::to_string);
-            let values = arg.get_possible_values();
-            if !values.is_empty() {
-                let values = code_list(values.into_iter().map(|value| value.get_name().to_owned()));
-                help = format!("{help} (one of {values})");
-            }
-            let defaults = arg.get_default_values().iter().filter(|_| arg.get_action().takes_values());
-            let defaults = code_list(defaults.map(|value| value.to_string_lossy().into_owned()));
-            rows.push([
-                code_list(names),
-                help,
-                defaults,
-                code_list(arg.get_env().map(std::ffi::OsStr::display)),
-            ]);
+        let (common, own): (Vec<_>, Vec<_>) =
+            arguments(&name, &command).into_iter().partition(|row| shared.contains(row));
+        if command.get_positionals().next().is_some() {
+            blocks.push(format!("```text\n{}\n```", command.render_usage()));
         }
-        if !rows.is_empty() {
-            blocks.push(table(["Argument", "Description", "Default", "Environment"], &rows));
+        if !own.is_empty() {
+            blocks.push(table(["Argument", "Description"], &own));
         }
-
-        let mut rows = Vec::new();
-        let mut children = Vec::new();
-        for child in
-            command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help")
-        {
-            let path = format!("{name} {}", child.get_name());
-            let link = format!("[{}](#{})", child.get_name(), path.replace(' ', "-"));
-            rows.push([link, child.get_about().map_or_default(ToString::to_string)]);
-            children.push((path, child.clone()));
+        if !common.is_empty() {
+            let names = common.iter().map(|[names, _]| names).join(", ");
+            blocks.push(format!("[Shared options](#shared-options): {names}"));
         }
-        if !rows.is_empty() {
-            blocks.push(table(["Command", "Description"], &rows));
-        }
-        pending.extend(children.into_iter().rev());
     }
+
+    blocks.extend(["## Shared options".to_owned(), table(["Option", "Description"], &shared)]);
     page("CLI reference", &blocks)
 }
 
 /// Every blueprint field, from the table that also drives validation and `castrum explain`.
 pub fn blueprint() -> String {
+    let paths = explain("").expect("the empty path is the whole blueprint").fields;
+    let fields: Vec<_> =
+        paths.iter().map(|nested| explain(&nested.path).expect("a listed field can be explained")).collect();
+    let types = shared_types(&fields);
+
     let mut blocks = vec![
-        "`castrum explain` prints the same information. `NAME` stands for a map key and `[]` for a list item.\n\
+        "`castrum explain FIELD` prints an example of each field. `NAME` stands for a map key and `[]` for a list item.\n\
          Editors can use the [JSON schema](../../blueprints/schema/blueprint.schema.json)."
             .to_owned(),
     ];
-    for nested in explain("").expect("the empty path is the whole blueprint").fields {
-        let field = explain(&nested.path).expect("a listed field can be explained");
-        let level = if nested.path.contains('.') { "###" } else { "##" };
-        let mut facts =
-            vec![format!("- Type: {}{}", field.kind, if field.required { ", required" } else { "" })];
-        facts.extend(field.default.map(|value| format!("- Default: `{value}`")));
-        facts.extend(field.if_omitted.map(|text| format!("- If omitted: {text}")));
-        facts.extend(field.allowed.map(|text| format!("- Allowed: {text}")));
-        facts.push(format!("- Example: `{}`", field.example));
-        blocks.extend([format!("{level} `{}`", nested.path), field.description, facts.join("\n")]);
+    for (section, in_section) in &fields.iter().chunk_by(|field| field.path.split(['.', '[']).next()) {
+        let in_section: Vec<_> = in_section.collect();
+        blocks.push(format!("## `{}`", section.expect("a path has a first key")));
+        blocks.push(format!("Example: `{}`", in_section[0].example));
+        blocks.push(field_list(&in_section, &fields, &types));
     }
+
+    let rows: Vec<_> = types.into_iter().map(|(kind, allowed)| [kind, allowed].map(str::to_owned)).collect();
+    blocks.extend(["## Types".to_owned(), table(["Type", "Allowed"], &rows)]);
     page("Blueprint reference", &blocks)
+}
+
+/// The allowed values of each type that several fields have, if those are the same for all of them.
+fn shared_types(fields: &[Explanation]) -> BTreeMap<&str, &str> {
+    let by_type = fields.iter().map(|field| (field.kind.as_str(), field.allowed.as_deref())).into_group_map();
+    let shared = by_type.into_iter().filter(|(_, allowed)| allowed.len() > 1 && allowed.iter().all_equal());
+    shared.filter_map(|(kind, allowed)| Some((kind, allowed[0]?))).collect()
+}
+
+/// Lists the fields. The fields of a record that occurs several times stand only at its first occurrence.
+fn field_list(fields: &[&Explanation], all: &[Explanation], types: &BTreeMap<&str, &str>) -> String {
+    let members =
+        |field: &Explanation| field.fields.iter().map(|nested| nested.description.clone()).collect_vec();
+    let first_occurrence = |field: &Explanation| {
+        all.iter().find(|other| !other.fields.is_empty() && members(other) == members(field))
+    };
+
+    let mut lines = Vec::new();
+    let mut remaining = fields;
+    while let [field, rest @ ..] = remaining {
+        let mut facts = vec![field.kind.clone()];
+        facts.extend(field.required.then(|| "required".to_owned()));
+        facts.extend(field.default.iter().map(|value| format!("default `{value}`")));
+
+        let mut sentences = vec![entry(&field.path, &facts, &field.description)];
+        sentences.extend(field.if_omitted.iter().map(|text| format!("If omitted, {text}.")));
+        if !types.contains_key(field.kind.as_str()) {
+            sentences.extend(field.allowed.iter().map(|text| format!("Allowed: {text}.")));
+        }
+
+        remaining = rest;
+        if let Some(first) = first_occurrence(field).filter(|first| first.path != field.path) {
+            sentences.push(format!("It has the fields of `{}`.", first.path));
+            remaining = &rest[field.fields.len()..];
+        }
+        lines.push(sentences.join(" "));
+    }
+    lines.join("\n")
 }
 
 /// Every key of `stack.yaml`, and the components and settings of the bundled stacks.
 pub fn stack() -> String {
     let mut blocks = vec![
-        "This page lists the bundled stacks and every key of `stack.yaml`. For an introduction, see\n\
+        "This page lists the bundled stacks and every key of `stack.yaml`. A key is optional unless it is marked as required. For an introduction, see\n\
          [Writing a stack](../extending/writing-a-stack.md)."
             .to_owned(),
     ];
@@ -138,9 +207,16 @@ pub fn stack() -> String {
     page("Stack reference", &blocks)
 }
 
-/// The table of a struct's keys or an enum's values.
+/// The list of a struct's keys or an enum's values.
 fn keys(definitions: &Definitions, definition: &Definition) -> String {
-    let mut rows = Vec::new();
+    let has_only_values = definition.is_enum
+        && (definition.has_string_form()
+            || definition.members.iter().all(|member| member.rust_type.is_empty()));
+
+    let mut lines = Vec::new();
+    if definition.is_enum && !has_only_values {
+        lines.push("Exactly one of:\n".to_owned());
+    }
     for member in definitions.members(definition) {
         let key = definition.key(member);
         let description = match (definition.item.name.as_str(), key.as_str()) {
@@ -150,61 +226,62 @@ fn keys(definitions: &Definitions, definition: &Definition) -> String {
             _ => member.doc.as_str(),
         };
         assert!(!description.is_empty(), "`{}::{}` has no doc comment", definition.item.name, member.name);
-        let kind = definitions.describe(&member.rust_type);
-        let presence = definitions.presence(definition, member);
-        rows.push([format!("`{key}`"), kind, presence, description.to_owned()]);
+
+        let mut facts = Vec::new();
+        if !has_only_values {
+            facts.push(definitions.describe(&member.rust_type));
+        }
+        if !definition.is_enum {
+            facts.extend(
+                Some(definitions.presence(definition, member)).filter(|presence| presence != "optional"),
+            );
+        }
+        lines.push(entry(&key, &facts, description));
     }
-    if !definition.is_enum {
-        table(["Key", "Type", "Presence", "Description"], &rows)
-    } else if definition.has_string_form()
-        || definition.members.iter().all(|member| member.rust_type.is_empty())
-    {
-        let rows: Vec<_> = rows.into_iter().map(|[key, _, _, description]| [key, description]).collect();
-        table(["Value", "Description"], &rows)
-    } else {
-        let rows: Vec<_> =
-            rows.into_iter().map(|[key, kind, _, description]| [key, kind, description]).collect();
-        table(["Key (exactly one)", "Type", "Description"], &rows)
-    }
+    lines.join("\n")
 }
 
-fn bundled_stack(name: &str) -> [String; 5] {
+fn bundled_stack(name: &str) -> [String; 6] {
     let stack = Stack::read(&stacks::files(name).expect("the stack is bundled")).expect("the stack is valid");
     let mut in_boot_order: Vec<_> = stack.components.iter().collect();
     in_boot_order.sort_by_key(|(name, _)| stack.waves[*name]);
+
     let mut components = Vec::new();
     let mut settings = Vec::new();
     for (name, component) in in_boot_order {
-        components.push([
-            format!("`{name}`"),
-            stack.waves[name].to_string(),
-            if component.ingress { "any, with `ingress`".to_owned() } else { code_list(&component.roles) },
-            code_list(&component.requires),
-            component.description.clone(),
-        ]);
+        let nodes = if component.ingress {
+            "ingress nodes".to_owned()
+        } else if component.roles.len() == Role::ALL.len() {
+            "all nodes".to_owned()
+        } else {
+            component.roles.iter().map(|role| format!("{role}s")).join(", ")
+        };
+        components.push(entry(name.as_str(), &[nodes], &component.description));
+
         for (key, setting) in &component.settings {
-            settings.push([
-                format!("`{name}.{key}`"),
-                format!("`{}`", setting.type_name()),
-                format!("`{}`", setting.default),
-                setting.description.clone(),
-            ]);
+            let facts = [setting.type_name(), format!("default `{}`", setting.default)];
+            settings.push(entry(&format!("{name}.{key}"), &facts, &setting.description));
+
             let path = format!("stack.settings.{name}.{key}");
             let explanation =
                 setting.schema.as_ref().and_then(|_| castrum_engine::ops::explain_stack_setting(&path));
             for field in explanation.into_iter().flat_map(|explanation| explanation.fields) {
                 let separator = if field.path.starts_with('[') { "" } else { "." };
                 let presence = if field.required { "required" } else { "" };
-                let path = format!("`{name}.{key}{separator}{}`", field.path);
-                settings.push([path, field.kind, presence.to_owned(), field.description]);
+                let path = format!("{name}.{key}{separator}{}", field.path);
+                settings.push(format!(
+                    "  {}",
+                    entry(&path, &[field.kind, presence.to_owned()], &field.description)
+                ));
             }
         }
     }
     [
         format!("## The `{name}` stack"),
         stack.description.clone(),
-        table(["Component", "Wave", "Roles", "Requires", "Description"], &components),
+        "These are its components, in boot order. `castrum graph` prints their dependencies.".to_owned(),
+        components.join("\n"),
         "A blueprint overrides these settings under `stack.settings`:".to_owned(),
-        table(["Setting", "Type", "Default", "Description"], &settings),
+        settings.join("\n"),
     ]
 }
