@@ -12,7 +12,7 @@ trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/$name" "$output"
 
 for program in castrum castrum-provider-{aws,azure,gcp,openstack} castrum-{agent,kube}-{amd64,arm64}; do
-    [ -f "$binaries/$program" ] || { echo "error: \`$binaries/$program\` does not exist; see docs/guides/platforms.md" >&2; exit 1; }
+    [ -f "$binaries/$program" ] || { echo "error: \`$binaries/$program\` does not exist; see docs/install.md" >&2; exit 1; }
     install -m 755 "$binaries/$program" "$work/$name"
 done
 install -m 644 "$(dirname "$0")/../../LICENSE" "$work/$name"

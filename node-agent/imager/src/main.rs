@@ -1,6 +1,41 @@
 //! Runs in the initramfs of a bare-metal host and writes the node image to its disk.
 //!
-//! The library documents the protocol.
+//! The library documents the protocol. The imager configures the interface with the boot MAC address, reports the
+//! hardware, and carries out the provider's one instruction. It prints its steps on the screen and on the first serial
+//! port, and sends errors to the provider with the last lines of the kernel log.
+//!
+//! # Disk contents
+//!
+//! - A disk is empty if its first 4 MiB and its last MiB are zero.
+//! - It is a node's disk if the name of a partition is `castrum:` followed by a cluster's identifier.
+//! - Every other disk holds other data, including one with an empty partition table and one that cannot be read.
+//!
+//! # Installing
+//!
+//! The image needs a GUID partition table. The disk needs logical sectors of 512 or 4096 bytes, and 2 MiB more than the
+//! image. A refusal leaves the disk unchanged.
+//!
+//! The imager zeroes both ends of the disk, and writes the image's first 4 MiB last, after it has verified the digest.
+//! A corrupt image or an interruption therefore leaves an empty disk. During the last few writes, an interruption
+//! leaves a disk that belongs to the cluster but may not boot.
+//!
+//! The installed disk differs from the image in these ways:
+//!
+//! - The backup partition table is at the end of the disk.
+//! - A partition of 1 MiB before that table holds the cloud-init seed. Its name identifies the cluster.
+//! - The image's last partition extends to the seed. Cloud-init grows its file system at the first boot.
+//! - The disk has a new GUID, and so do the partitions of Castrum's own image. A vendor's image keeps those of its
+//!   partitions, because it may refer to them.
+//! - For 4096-byte sectors, the partition table is converted, and the EFI system partition and the seed are created
+//!   again with the same files. The partitions must be aligned to 4 KiB. Other file systems are not converted.
+//!
+//! On a UEFI host, the imager puts the entry `Castrum`, which starts `\EFI\BOOT\BOOTX64.EFI`, first in the boot order.
+//! It replaces earlier entries of that name, and an erase removes it. A failure to create the entry is only a warning.
+//!
+//! # Erasing
+//!
+//! The imager lets the device unmap or zero its blocks if the kernel reports that they will read as zero. Otherwise it
+//! writes zeros. It then reads back the first 4 MiB, the last MiB, and up to 256 evenly spaced samples of 64 KiB.
 
 mod boot_entry;
 mod client;

@@ -1,6 +1,26 @@
 //! The Redfish driver. It follows the links, actions and allowable values that a BMC advertises.
 //!
-//! `docs/providers/metal.md` lists the vendors' variants and their sources.
+//! It uses basic authentication, creates no session and follows no redirect. It reads the boot device back after
+//! setting it, and reports a BMC that has ignored it.
+//!
+//! # Variants
+//!
+//! The driver selects a variant by the BMC's resources and answers, not by the vendor's name. The variants are known
+//! from `sushy`, Ironic, `bmclib`, and the example scripts of Dell and Lenovo. Each has a profile in the tests'
+//! emulator.
+//!
+//! - Dell `iDRAC` 9 and 10 list boot properties in their `@Redfish.Settings` resource. The driver writes them there.
+//! - Dell `iDRAC` 9 and 10 offer `ImportSystemConfiguration`. Unless the firmware's version is 6 or 7, the driver
+//!   selects the virtual CD by an import, and waits for the job. That needs an Administrator account.
+//! - Dell `iDRAC` and HPE `iLO` may answer that they are busy. The driver repeats the request for 15 seconds, and then
+//!   reports a temporary failure.
+//! - Lenovo XCC has drives without actions. The driver inserts and ejects with `PATCH`, and uses only the `EXT` drives.
+//! - Lenovo XCC and others do not allow `Continuous`. The driver overrides one boot only.
+//! - Supermicro lists the target `UsbCd`. The driver prefers it to `Cd`.
+//! - Supermicro X10 lists `UefiHdd` and `UefiUsbCd`. The driver uses them with `firmware: uefi`.
+//! - Some BMCs require `TransferProtocolType`, `TransferMethod` or a user name for the image. The driver adds the
+//!   parameter.
+//! - Some BMCs refuse their own `ETag`. The driver tries the strong form, `*`, and no condition.
 
 mod boot;
 mod client;
