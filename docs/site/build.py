@@ -17,10 +17,10 @@ from pathlib import Path
 SITE = Path(__file__).resolve().parent
 ROOT = SITE.parent.parent
 SUMMARY = ROOT / "docs/SUMMARY.md"
-# This page lists the decision records, so SUMMARY.md does not repeat them.
-DECISIONS = ROOT / "docs/decisions/README.md"
+# This page lists the design pages, so SUMMARY.md does not repeat them.
+DESIGN = ROOT / "docs/design/README.md"
 
-ENTRY = re.compile(r"( *)(?:-|\d+\.) \[(.+?)\]\((.+?)\)")
+ENTRY = re.compile(r"( *)- \[(.+?)\]\((.+?)\)")
 # Matches code first, so that only a link outside code has a group.
 CODE_OR_LINK = re.compile(r"```.*?```|`[^`]*`|\]\(([^)#:]+)(?=[)#])", re.DOTALL)
 # mdBook would show the source of a diagram.
@@ -37,7 +37,7 @@ def list_entries(index, indent=""):
         elif entry := ENTRY.match(line):
             page = (index.parent / entry[3]).resolve()
             yield f"{indent}{entry[1]}- [{entry[2]}]({page.relative_to(ROOT)})", page
-            if page == DECISIONS:
+            if page == DESIGN:
                 yield from list_entries(page, entry[1] + "  ")
 
 

@@ -1,4 +1,4 @@
-"""Acts on one node as cloud-provider-azure and the Azure Disk CSI driver do. docs/testing.md describes `/_test/controllers`."""
+"""Acts on one node as cloud-provider-azure and the Azure Disk CSI driver do. clouds/fake.py describes `/_test/controllers`."""
 
 from store import resource_id
 

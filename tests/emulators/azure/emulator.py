@@ -1,4 +1,4 @@
-"""A stateful fake of one Azure subscription. This file has the `/_test/` endpoints, which docs/testing.md describes.
+"""A stateful fake of one Azure subscription. This file has the `/_test/` endpoints, which clouds/fake.py describes.
 
 api.py serves Azure's own API, with the rules in compute.py and network.py. These rules come from Azure's documentation
 and have not been compared with the real service.

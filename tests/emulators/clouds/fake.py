@@ -14,7 +14,52 @@ An emulator subclasses `Fake` and passes an instance to `serve`:
 
     serve(Cloud())
 
-docs/testing.md lists the `/_test/` endpoints.
+An emulator serves one empty account on a loopback port, prints the port, and exits when its standard input closes.
+URLs in responses must use the request's `Host` header, so that they lead to the tests' proxy.
+
+Besides the cloud's API, it serves these endpoints under `/_test/`, each as a POST with the arguments in JSON:
+
+    site(url)
+        Returns the site's `settings` and the provider's `environment` for an API at this URL.
+    inventory()
+        Returns one line for each object of any owner, with its configuration but without generated ids.
+        Fails if any request or response violated the API description.
+    instances()
+        Returns the `node`, `id`, `address`, `public_address`, `running` and `user_data` of each of Castrum's instances.
+    public-addresses()
+        Returns the public addresses of machines and load balancers.
+    existing-network(cidr)
+        Creates a network of another owner, and returns the `settings` that select it.
+    foreign(cluster)
+        Creates objects of other owners, including clones of the cluster's objects.
+    controllers(action, variables, node)
+        Finds an instance as the cloud's Kubernetes controllers would, from the provider's variables and `CloudInstance`.
+        The action `find` changes nothing. `add` adds a firewall `rule`, a load balancer `membership` and the `disk`
+        `pvc-data`. `tamper` makes a manual change to the machine. Returns its `id` and the `additions` that are in effect.
+    network()
+        Returns the interfaces, rules and load balancers in the format of topology.py.
+    provider-ids()
+        Returns the provider ID that the cloud's controllers expect, by Node name.
+    close-port(protocol, port)
+        Removes that port from the firewall rules.
+
+These endpoints are optional. If one answers with status 501, the test prints `SKIPPED` and omits that assertion.
+
+    isolate()
+        Announces that the client has no route out, so addresses need not be on loopback.
+        Returns any further URLs that the provider calls.
+    untagged(tags)
+        Returns Castrum's objects that can have tags but lack one of these.
+    vendor-list()
+        Returns the node names as the vendor's Python SDK lists them.
+    drift(cluster, what)
+        Adds a firewall `rule`, removes the load balancer `target` `edges-1`, or deletes the `instance` of `agents-1`.
+    block(cluster), unblock()
+        Puts an object of another owner into the cluster's network and returns its `name`, or removes it.
+    fail-launch(on)
+        Makes new instances die after their creation was accepted, and returns the `reason`.
+    quota(cpus)
+        Sets the CPU quota.
 """
 
 import contextlib

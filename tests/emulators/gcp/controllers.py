@@ -1,4 +1,4 @@
-"""Acts on one node as cloud-provider-gcp and the Persistent Disk CSI driver do. docs/testing.md describes `/_test/controllers`."""
+"""Acts on one node as cloud-provider-gcp and the Persistent Disk CSI driver do. clouds/fake.py describes `/_test/controllers`."""
 
 import re
 from ipaddress import ip_address, ip_network

@@ -1,4 +1,4 @@
-"""Acts on one node as cloud-provider-openstack and its Cinder CSI driver do. docs/testing.md describes `/_test/controllers`."""
+"""Acts on one node as cloud-provider-openstack and its Cinder CSI driver do. clouds/fake.py describes `/_test/controllers`."""
 
 import re
 

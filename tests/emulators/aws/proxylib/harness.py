@@ -1,4 +1,4 @@
-"""The `/_test/` endpoints of the harness that all clouds share. docs/testing.md describes them."""
+"""The `/_test/` endpoints of the harness that all clouds share. tests/emulators/clouds/fake.py describes them."""
 
 import base64
 import ipaddress

@@ -1,5 +1,5 @@
 //! The tests that every cloud provider must pass, named `CLOUD::TEST`. Each test starts an emulator of its own, and runs
-//! the provider's executable against it. docs/testing.md describes the emulators.
+//! the provider's executable against it. `tests/emulators/clouds/fake.py` describes the emulators.
 
 mod access;
 mod add_ons;
