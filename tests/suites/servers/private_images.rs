@@ -35,5 +35,7 @@ pub fn pull_secret_also_serves_the_backup_check(world: &TestCluster) {
     world.await_kubectl(&["get", "secrets", "--namespace=castrum-verify"], str::is_empty);
 
     world.remove("software.private");
-    world.run_ok(&["apply", "--yes", "--allow-data-loss"]);
+    world.apply_ok();
+    // The claim outlives its release, and would tie later scenarios to this server.
+    world.kubectl_line("delete pvc private");
 }
