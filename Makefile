@@ -295,11 +295,12 @@ format: ## Check the formatting
 	cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 
 SCRIPT_DIRS := .cargo .ci blueprints docs installer node-agent providers tests
-lint-scripts: ## Run Ruff and ShellCheck
+lint-scripts: ## Lint and type-check the shell, Python and JavaScript
 	@tests/scripts/packages.sh lint
 	@tests/scripts/venv.sh $(TARGET)/lint-venv tests/scripts/lint/requirements.txt >/dev/null
 	$(TARGET)/lint-venv/bin/ruff check --no-cache $(SCRIPT_DIRS)
 	tests/scripts/lint/shell.sh $(SCRIPT_DIRS)
+	MAKE="$(MAKE)" tests/scripts/lint/types.sh $(abspath $(TARGET)) $(SCRIPT_DIRS)
 
 # Clippy compiles our crates here, because `cargo clippy` would process all dependencies a second time.
 SEPARATOR := __CLIPPY_HACKERY__
