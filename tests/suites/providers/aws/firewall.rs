@@ -57,14 +57,15 @@ async fn common_clusters_with_three_admin_ranges_stay_well_below_the_quota() {
     harness.cloud.ensure(&request(&harness, NETWORK)).await.unwrap();
 
     let two_sites = with_agents_at(three_roles("wireguard"), "192.168.1.10/31");
-    for (name, cluster) in [
+    let clusters = vec![
         ("default", three_roles("vxlan")),
         ("ingress", with_ingress_on_masters(three_roles("vxlan"))),
         ("WireGuard", three_roles("wireguard")),
         ("ingress and WireGuard", with_ingress_on_masters(three_roles("wireguard"))),
         ("two sites", with_agents_at(three_roles("wireguard"), "100.64.200.0/24")),
         ("the WireGuard guide", with_ingress_on_masters(two_sites)),
-    ] {
+    ];
+    for (name, cluster) in clusters {
         let firewall = CloudLayout::of(&cluster.blueprint, &cluster.stack, &site()).firewall;
         let spec = ResourceSpec::Firewall(FirewallSpec { network: Some("nodes".to_owned()), ..firewall });
         let request = EnsureRequest { path: FIREWALL.parse().unwrap(), spec, user_data: None };
