@@ -153,6 +153,15 @@ def finish_nat_deletion(backend, gateway):
     drop_eni(backend, gateway._eni)
 
 
+# AWSEC2/latest/APIReference/API_ModifyInstanceAttribute.html: an instance's groups are those of its primary interface.
+def after_modify_instance(_, call, backend, response):
+    """Gives the primary interface the instance's new security groups."""
+    if "GroupId.1" in call.params:
+        instance = backend.get_instance_by_id(call.params["InstanceId"])
+        instance.nics[0]._group_set = list(instance.security_groups)
+    return response
+
+
 # AWSEC2/latest/APIReference/API_DeleteSubnet.html: deleting a subnet also deletes its route table associations.
 def after_delete_subnet(_, call, backend, response):
     """Removes a deleted subnet's associations and tags."""
@@ -223,6 +232,7 @@ OVERRIDES = {
 }
 AFTER = {
     "RunInstances": after_run,
+    "ModifyInstanceAttribute": after_modify_instance,
     "CreateNatGateway": after_create_nat,
     "DeleteSubnet": after_delete_subnet,
     "DeleteVpc": after_delete_vpc,
