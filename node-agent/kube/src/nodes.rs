@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use castrum_kube_api::keys::{OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
 use castrum_kube_api::scheduling::parse_taint;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeStatus, Taint};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, SYSTEM_NAMESPACE, ignore_race, only};
+use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race, only};
 use crate::controller::{Controller, list, list_with};
 use crate::status::describe;
 
@@ -156,12 +156,12 @@ async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
 pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let api = Api::<Node>::all(client.clone());
-    let config_maps = Api::<ConfigMap>::namespaced(client, SYSTEM_NAMESPACE);
+    let bindings = Api::<admission::Binding>::all(client);
     if args.once {
         let pass = async {
             let labeled =
-                list_with(config_maps.clone(), &ListParams::default().labels(admission::LABEL)).await?;
-            admission::publish(&config_maps, labeled, &args.file).await?;
+                list_with(bindings.clone(), &ListParams::default().labels(admission::LABEL)).await?;
+            admission::publish(&bindings, &labeled, &args.file).await?;
             reconcile(&api, &list(api.clone()).await?, &args.file).await
         };
         if let Err(error) = pass.await {
@@ -178,10 +178,10 @@ pub async fn run(args: Args) -> Result<()> {
         let status = NodeStatus { conditions: Some(conditions), ..NodeStatus::default() };
         Some(Node { metadata: node.metadata.clone(), spec: node.spec.clone(), status: Some(status) })
     });
-    let labeled = controller.watch(config_maps.clone(), admission::LABEL, |map| Some(map.clone()));
+    let labeled = controller.watch(bindings.clone(), admission::LABEL, |binding| Some(binding.clone()));
 
     let pass = async || {
-        let published = admission::publish(&config_maps, labeled.list()?, &args.file).await;
+        let published = admission::publish(&bindings, &labeled.list()?, &args.file).await;
         reconcile(&api, &nodes.list()?, &args.file).await.and(published)
     };
     controller.run(pass).await

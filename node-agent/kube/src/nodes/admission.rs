@@ -1,46 +1,52 @@
 //! Publishes the current nodes for the admission policy `castrum-node-registration`, which keeps a removed agent from
-//! registering again.
+//! registering again. The list is an annotation of that policy's binding.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use k8s_openapi::api::core::v1::ConfigMap;
+pub(super) use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicyBinding as Binding;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
 
 use super::{Record, is_outdated, read_declared};
-use crate::api::ignore_race;
+use crate::api::{MergePatch, ignore_race};
 
 pub(super) const LABEL: &str = "castrum.internal/current-nodes";
+/// `NAME=ADDRESS` for each node, separated by spaces.
+const NODES_ANNOTATION: &str = "castrum.internal/nodes";
 /// The time at which a master received the published list.
 const RECEIVED_ANNOTATION: &str = "castrum.internal/received";
 
-/// The update that gives `published` the address of each declared node, or `None` if it is current.
-fn plan(mut published: ConfigMap, declared: &BTreeMap<String, Record>, now: Timestamp) -> Option<ConfigMap> {
+/// The patch that gives `binding` the address of each declared node, or `None` if it is current.
+fn plan(binding: &Binding, declared: &BTreeMap<String, Record>, now: Timestamp) -> Option<MergePatch> {
     let received = declared.values().next()?.received;
-    let addresses = declared.iter().map(|(name, record)| (name.clone(), record.address.clone()));
-    let addresses: Option<BTreeMap<_, _>> = Some(addresses.collect());
+    let entries: Vec<_> =
+        declared.iter().map(|(name, record)| format!("{name}={}", record.address)).collect();
+    let nodes = entries.join(" ");
 
-    let recorded = published.annotations().get(RECEIVED_ANNOTATION).and_then(|text| text.parse().ok());
-    if published.data == addresses || is_outdated(received, recorded.unwrap_or_default(), now) {
+    let published = binding.annotations();
+    let recorded = published.get(RECEIVED_ANNOTATION).and_then(|text| text.parse().ok());
+    if published.get(NODES_ANNOTATION) == Some(&nodes)
+        || is_outdated(received, recorded.unwrap_or_default(), now)
+    {
         return None;
     }
 
-    published.data = addresses;
-    published.annotations_mut().insert(RECEIVED_ANNOTATION.to_owned(), received.to_string());
-    Some(published)
+    let mut patch = MergePatch::annotation(NODES_ANNOTATION, Some(&nodes));
+    patch.metadata.annotations.insert(RECEIVED_ANNOTATION.to_owned(), Some(received.to_string()));
+    patch.metadata.resource_version = binding.resource_version();
+    Some(patch)
 }
 
-/// Updates the `ConfigMap` with the label [`LABEL`], once the component `addons` has created it.
-pub(super) async fn publish(api: &Api<ConfigMap>, mut labeled: Vec<ConfigMap>, file: &Path) -> Result<()> {
+/// Updates the binding with the label [`LABEL`], once the component `addons` has created it.
+pub(super) async fn publish(api: &Api<Binding>, labeled: &[Binding], file: &Path) -> Result<()> {
     let declared = read_declared(file).with_context(|| format!("failed to read {}", file.display()))?;
-    let update = labeled.pop().and_then(|published| plan(published, &declared, Timestamp::now()));
-    let Some(update) = update else { return Ok(()) };
+    let Some(binding) = labeled.first() else { return Ok(()) };
+    let Some(patch) = plan(binding, &declared, Timestamp::now()) else { return Ok(()) };
 
-    let replaced = api.replace(&update.name_any(), &PostParams::default(), &update).await;
-    ignore_race(replaced).context("failed to publish the list of current nodes")
+    let patched = patch.send(api, &binding.name_any()).await;
+    ignore_race(patched).context("failed to publish the list of current nodes")
 }
 
 #[cfg(test)]
@@ -48,8 +54,14 @@ mod tests {
     use super::*;
 
     fn declared(names: &[&str], second: i64) -> BTreeMap<String, Record> {
-        let record = Record { received: Timestamp::from_second(second).unwrap(), ..Record::default() };
+        let received = Timestamp::from_second(second).unwrap();
+        let record = Record { received, address: "10.0.0.1".to_owned(), ..Record::default() };
         names.iter().map(|&name| (name.to_owned(), record.clone())).collect()
+    }
+
+    fn apply(binding: &mut Binding, patch: MergePatch) {
+        let annotations = patch.metadata.annotations.into_iter();
+        binding.annotations_mut().extend(annotations.map(|(key, value)| (key, value.unwrap())));
     }
 
     #[test]
@@ -58,11 +70,14 @@ mod tests {
         let before = declared(&["kept", "removed"], 10);
         let after = declared(&["kept"], 20);
 
-        let published = plan(ConfigMap::default(), &before, now).unwrap();
-        let published = plan(published, &after, now).unwrap();
-        assert_eq!(published.data.as_ref().unwrap().keys().collect::<Vec<_>>(), ["kept"]);
+        let mut binding = Binding::default();
+        for (nodes, expected) in [(&before, "kept=10.0.0.1 removed=10.0.0.1"), (&after, "kept=10.0.0.1")] {
+            let patch = plan(&binding, nodes, now).unwrap();
+            apply(&mut binding, patch);
+            assert_eq!(binding.annotations()[NODES_ANNOTATION], expected);
+        }
 
-        assert_eq!(plan(published.clone(), &before, now), None);
-        assert_eq!(plan(published, &after, now), None);
+        assert_eq!(plan(&binding, &before, now), None);
+        assert_eq!(plan(&binding, &after, now), None);
     }
 }
