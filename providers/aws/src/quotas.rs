@@ -19,21 +19,21 @@ pub(crate) const PUBLISHED: &[PublishedQuota] = &[
         default: RULES_PER_GROUP,
         setting: Some("rulesPerSecurityGroup"),
         count: rule_usage,
-        remedy: FEWER_RULES,
+        hint: FEWER_RULES,
     },
     PublishedQuota {
         name: "Listeners per Network Load Balancer",
         default: 50,
         setting: None,
         count: |_, layout| Usage::of_balancers(layout, listener_count),
-        remedy: FEWER_PORTS,
+        hint: FEWER_PORTS,
     },
     PublishedQuota {
         name: "Targets per Availability Zone per Network Load Balancer",
         default: 500,
         setting: Some("targetsPerLoadBalancer"),
         count: target_usage,
-        remedy: "use fewer machines behind the load balancer, or fewer `openPorts` that are open to any address",
+        hint: "use fewer machines behind the load balancer, or fewer `openPorts` that are open to any address",
     },
 ];
 

@@ -32,7 +32,7 @@ pub struct PublishedQuota {
     /// Counts each object of the site to which the quota applies.
     pub count: fn(&CloudSettings, &SiteLayout) -> Vec<Usage>,
     /// The change of the blueprint that lowers the count.
-    pub remedy: &'static str,
+    pub hint: &'static str,
 }
 
 /// How much of a quota one object needs.
@@ -69,7 +69,7 @@ pub(crate) fn check(quotas: &[PublishedQuota], settings: &CloudSettings, layout:
     }
 
     let mut exceeded = Exceeded::default();
-    for &PublishedQuota { name, default, setting, count, remedy } in quotas {
+    for &PublishedQuota { name, default, setting, count, hint: change } in quotas {
         let stated = setting.and_then(|key| settings.quotas.get(key)).copied();
         let limit = stated.unwrap_or(default);
         let (list, qualifier) = match (setting, stated) {
@@ -78,8 +78,8 @@ pub(crate) fn check(quotas: &[PublishedQuota], settings: &CloudSettings, layout:
             (Some(_), None) => (&mut exceeded.warnings, "by default"),
         };
         let hint = match setting {
-            Some(key) => format!("{remedy}; or have the quota raised, and set `quotas.{key}` to its value"),
-            None => remedy.to_owned(),
+            Some(key) => format!("{change}; or have the quota raised, and set `quotas.{key}` to its value"),
+            None => change.to_owned(),
         };
 
         for Usage { subject, count } in count(settings, &layout) {

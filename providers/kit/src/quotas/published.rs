@@ -28,21 +28,21 @@ const AZURE: &[PublishedQuota] = &[
         default: 1000,
         setting: None,
         count: azure_rules,
-        remedy: "list fewer and wider ranges in `openPorts` and in other sites' `nodeRanges`",
+        hint: "list fewer and wider ranges in `openPorts` and in other sites' `nodeRanges`",
     },
     PublishedQuota {
         name: "IP addresses and ranges specified for source in a security group",
         default: 4000,
         setting: None,
         count: azure_source_ranges,
-        remedy: FEWER_ADMIN_RANGES,
+        hint: FEWER_ADMIN_RANGES,
     },
     PublishedQuota {
         name: "Load balancer rules per NIC",
         default: 300,
         setting: None,
         count: |_, layout| Usage::of_balancers(layout, |spec| spec.ports.len()),
-        remedy: FEWER_PORTS,
+        hint: FEWER_PORTS,
     },
 ];
 
@@ -54,7 +54,7 @@ const GCP: &[PublishedQuota] = &[
         default: 5000,
         setting: None,
         count: |settings, _| firewall_usage(settings.admin.len()),
-        remedy: FEWER_ADMIN_RANGES,
+        hint: FEWER_ADMIN_RANGES,
     },
     PublishedQuota {
         name: "Internal forwarding rules that share an IP address",
@@ -63,7 +63,7 @@ const GCP: &[PublishedQuota] = &[
         count: |settings, layout| {
             Usage::of_balancers(layout, |spec| if settings.private { spec.ports.len() } else { 0 })
         },
-        remedy: FEWER_PORTS,
+        hint: FEWER_PORTS,
     },
 ];
 
@@ -73,7 +73,7 @@ const OPENSTACK: &[PublishedQuota] = &[PublishedQuota {
     default: 100,
     setting: Some("securityGroupRules"),
     count: openstack_rules,
-    remedy: FEWER_RULES,
+    hint: FEWER_RULES,
 }];
 
 fn firewall_usage(count: usize) -> Vec<Usage> {
