@@ -41,7 +41,7 @@ const SSH_HOST_KEY: Field = Field {
     shape: Shape::Text(StringFormat::PublicKey),
     presence: Presence::Optional("the machine must be in `known_hosts`"),
     description: "The machine's public host key.",
-    example: "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz",
+    example: "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBywO1k0WpllvXlEV69QI41OAOHX4akmfKkMbw7Ut/gL",
 };
 
 /// The top-level fields of a blueprint.
@@ -195,7 +195,7 @@ pub(crate) static BLUEPRINT: Record = Record {
             presence: Presence::Default("{}"),
             description: "The people and CI jobs that can open the keyring, each with an age or SSH public key. Removing \
                  one rotates the cluster's keys. Without any, a key file or a passphrase protects the keyring.",
-            example: "{ alice: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz }",
+            example: "{ alice: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBywO1k0WpllvXlEV69QI41OAOHX4akmfKkMbw7Ut/gL }",
         },
         Field {
             key: "state",
@@ -839,7 +839,7 @@ static BUNDLE: Record = Record {
             shape: Shape::List(&Shape::Text(StringFormat::PublicKey)),
             presence: Presence::Default("[]"),
             description: "The OpenSSH public keys whose signature `apply --bundle` accepts.",
-            example: "[ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz me@here]",
+            example: "[ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBywO1k0WpllvXlEV69QI41OAOHX4akmfKkMbw7Ut/gL me@here]",
         },
     ],
 };
@@ -998,7 +998,7 @@ static ACCESS: Record = Record {
         shape: Shape::List(&Shape::Text(StringFormat::PublicKey)),
         presence: Presence::Default("[]"),
         description: "Public keys that may log in as the user `castrum`.",
-        example: "[ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz me@here]",
+        example: "[ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIBywO1k0WpllvXlEV69QI41OAOHX4akmfKkMbw7Ut/gL me@here]",
     }],
 };
 
