@@ -1,5 +1,5 @@
 //! Parses and validates a stack: the platform's components, defined by `stack.yaml`, one
-//! `NAME/component.yaml` for each further component, and their templates.
+//! `NAME/component.yaml` or `GROUP/NAME/component.yaml` for each further component, and their templates.
 //!
 //! Boot waves, firewall rules, port preflight, checks and documentation are all derived from this definition.
 //! [`StackFiles`] holds the contents of the stack directory. [`Stack::read`] validates them and returns all
@@ -88,7 +88,8 @@ pub struct Stack {
     pub kubernetes: bool,
     /// Whether any component in the stack's files has `restartOn`. Stacks written for Castrum 0.1.0 have none.
     declares_restarts: bool,
-    /// The components. A file `NAME/component.yaml` in the stack directory defines one more.
+    /// The components. Each file `NAME/component.yaml` or `GROUP/NAME/component.yaml` defines one more.
+    /// Template paths start at the stack directory.
     pub components: BTreeMap<ComponentName, Component>,
     /// The components that [`Stack::without_disabled`] removed from `components`.
     pub disabled: BTreeMap<ComponentName, Component>,
@@ -540,7 +541,7 @@ fn parse_document(text: &str) -> Result<StackDocument, String> {
     }
 }
 
-/// Adds the component that each `NAME/component.yaml` defines, and returns the paths of these files.
+/// Adds the component that each `[GROUP/]NAME/component.yaml` defines, and returns the paths of these files.
 fn add_component_files(
     files: &StackFiles,
     components: &mut BTreeMap<ComponentName, Component>,
@@ -549,13 +550,21 @@ fn add_component_files(
     let mut findings = Vec::new();
     for (path, text) in files {
         let Some(directory) = path.strip_suffix("/component.yaml") else { continue };
-        match (directory.parse::<ComponentName>(), serde_saphyr::from_str(text)) {
+        let name = directory.split_once('/').map_or(directory, |(_group, name)| name);
+        if name.contains('/') {
+            findings.push(format!(
+                "{path}: the file is nested too deeply; move it to `GROUP/NAME/component.yaml`"
+            ));
+            continue;
+        }
+
+        match (name.parse::<ComponentName>(), serde_saphyr::from_str(text)) {
             (Err(error), _) => findings.push(format!("{path}: {error}")),
             (_, Err(error)) => findings.push(format!("{path}: {error}")),
             (Ok(name), Ok(component)) => {
                 if components.insert(name.clone(), component).is_some() {
-                    findings
-                        .push(format!("{path}: `stack.yaml` also defines `{name}`; remove one definition"));
+                    let other = paths.get(&name).map_or("stack.yaml", String::as_str);
+                    findings.push(format!("{path}: `{other}` also defines `{name}`; remove one definition"));
                 }
                 paths.insert(name, path.clone());
             }

@@ -36,4 +36,29 @@ mod tests {
             assert_eq!(stack.waves.values().min(), Some(&1));
         }
     }
+
+    #[test]
+    fn a_group_directory_does_not_change_a_component() {
+        let mut files = example();
+        let web = files.remove("web/component.yaml").expect("a component");
+        files.insert("apps/web/component.yaml".to_owned(), web);
+
+        let flat = Stack::read(&example()).expect("valid");
+        assert_eq!(Stack::read(&files).expect("valid").components, flat.components);
+    }
+
+    #[test]
+    fn a_second_component_of_one_name_and_a_nested_group_are_refused() {
+        let findings_with = |path: &str| {
+            let mut files = example();
+            files.insert(path.to_owned(), files["web/component.yaml"].clone());
+            Stack::read(&files).expect_err("invalid").findings
+        };
+
+        assert_eq!(
+            findings_with("apps/web/component.yaml"),
+            ["web/component.yaml: `apps/web/component.yaml` also defines `web`; remove one definition"]
+        );
+        assert!(findings_with("a/b/site/component.yaml")[0].contains("nested too deeply"));
+    }
 }
