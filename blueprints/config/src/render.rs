@@ -964,7 +964,7 @@ mod tests {
     fn alert_has_the_command_or_the_link_for_its_runbook() {
         let stack = Stack::read(&crate::stacks::files("kubernetes").unwrap()).unwrap();
         let templates = parse_templates(&stack).unwrap();
-        let rule = "a:\n  {{> prometheus/runbook.hbs alert=\"NodeDown\"}}\n  b:\n";
+        let rule = "a:\n  {{> observability/prometheus/runbook.hbs alert=\"NodeDown\"}}\n  b:\n";
 
         for (url, line) in [("", "runbook: castrum explain NodeDown"), ("/r", "runbook_url: \"/r#nodedown\"")]
         {

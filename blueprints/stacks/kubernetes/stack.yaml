@@ -1,4 +1,4 @@
-# The default stack. Each directory with a `component.yaml` is a component; `common` holds the shared partials.
+# The default stack. Each directory `GROUP/NAME` is a component; `common` holds the shared partials.
 # Packages are only extracted. No package script runs on a node, and no image is pulled from a registry.
 apiVersion: castrum.stack/v2
 name: kubernetes

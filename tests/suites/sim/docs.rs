@@ -103,7 +103,7 @@ fn every_invariant_and_requirement_names_a_test() {
 
 #[test]
 fn every_alert_links_to_its_runbook_and_every_runbook_has_an_alert() {
-    let rules = read("blueprints/stacks/kubernetes/prometheus/default-rules.yaml.hbs");
+    let rules = read("blueprints/stacks/kubernetes/observability/prometheus/default-rules.yaml.hbs");
     // `castrum watch` raises this one without a rule.
     let mut alerts = BTreeSet::from(["WatchAlert"]);
     for (name, rule) in rules.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n')) {

@@ -120,7 +120,7 @@ fn only_running_agents_of_a_cloud_cannot_change_their_ingress() {
 #[test]
 fn ingress_cannot_use_a_port_of_the_masters() {
     let mut files = castrum_config::stacks::files("kubernetes").expect("the stack is bundled");
-    let text = files.get_mut("ingress-proxy/component.yaml").expect("a component");
+    let text = files.get_mut("ingress/ingress-proxy/component.yaml").expect("a component");
     *text = text.replace("6442", "6445");
 
     let findings = Stack::read(&files).expect_err("the ports clash").findings;

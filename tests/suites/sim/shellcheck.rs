@@ -82,14 +82,14 @@ fn drain_ignores_the_lease_only_if_leader_election_is_off() {
         let stack = Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid");
         let settings = format!("kube-controller-manager: {{extraArgs: {flags}}}, keepalived:");
         let scripts = rendered_scripts(stack, &BLUEPRINT.replace("keepalived:", &settings));
-        let script = &scripts["kubelet:kubelet:set-availability.sh.hbs"];
+        let script = &scripts["kubelet:control-plane:kubelet:set-availability.sh.hbs"];
         assert_eq!(script.contains(r#""$2" --no-leader-election"#), is_off, "{flags}: {script}");
     }
 }
 
 fn assert_clean(stack: Stack) {
     let scripts = rendered_scripts(stack, BLUEPRINT);
-    assert!(scripts.contains_key("etcd:etcd:restore.sh.hbs"), "{:?}", scripts.keys());
+    assert!(scripts.keys().any(|name| name.ends_with(":etcd:restore.sh.hbs")), "{:?}", scripts.keys());
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in &scripts {
         let text = text.trim_start_matches("#!/bin/sh\n");
