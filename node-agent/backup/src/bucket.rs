@@ -84,7 +84,7 @@ impl BucketBuilder {
 
     /// Builds a client for the whole bucket. Sends no request.
     pub fn build(&self, limits: &Limits) -> object_store::Result<Arc<dyn ObjectStore>> {
-        castrum_tls::install_provider();
+        castrum_common::tls::install_provider();
         let (name, _) = self.location.name_and_prefix();
         let endpoint = self.location.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'));
 

@@ -249,7 +249,7 @@ mod tests {
 
     fn checks(history: &Path) -> CheckRunner {
         let roots = rustls::RootCertStore::empty();
-        let provider = castrum_tls::provider();
+        let provider = castrum_common::tls::provider();
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let tls = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());

@@ -19,6 +19,7 @@ use std::{fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use castrum_common::tls::provider;
 use castrum_model::boot::BootConfig;
 use castrum_model::manifest::{
     HeaderError, MANIFEST_FORMAT, Manifest, ManifestHeader, Peer, SignedManifest, TlsFiles,
@@ -26,7 +27,6 @@ use castrum_model::manifest::{
 use castrum_model::names::{ClusterId, Digest, NodeName, Role};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Validity, signing_input};
-use castrum_tls::provider;
 use ring::signature::{ED25519, UnparsedPublicKey};
 use rustls::client::Resumption;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};

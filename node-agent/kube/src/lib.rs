@@ -161,7 +161,7 @@ pub async fn main() -> ExitCode {
     // The journal adds the time. Libraries log errors that the controllers also report.
     let log = tracing_subscriber::fmt().with_env_filter("castrum_kube=info").with_writer(std::io::stderr);
     log.without_time().with_ansi(false).with_target(false).init();
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
 
     match Box::pin(run(Role::parse())).await {
         Ok(()) => ExitCode::SUCCESS,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use castrum_tls::provider;
+use castrum_common::tls::provider;
 use reqwest::ClientBuilder;
 use reqwest::redirect::Policy;
 use rustls::pki_types::pem::PemObject as _;
@@ -119,7 +119,7 @@ mod tests {
 
     #[tokio::test]
     async fn handshake_uses_the_last_readable_certificate() {
-        castrum_tls::install_provider();
+        castrum_common::tls::install_provider();
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("peer.pem");
         let key = KeyPair::generate().unwrap();

@@ -44,7 +44,7 @@ use crate::types::{CHILD, Type};
 const MAX_USER_TAGS: usize = 42;
 
 fn main() -> ExitCode {
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
     castrum_kit::run::<Azure>()
 }
 

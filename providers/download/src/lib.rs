@@ -96,7 +96,7 @@ impl Client {
 }
 
 fn build_client() -> reqwest::Result<reqwest::Client> {
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
     let builder = reqwest::Client::builder().user_agent(concat!("castrum/", env!("CARGO_PKG_VERSION")));
     builder.connect_timeout(CONNECT_TIMEOUT).read_timeout(IDLE_TIMEOUT).build()
 }

@@ -12,6 +12,6 @@ mod preflight;
 mod types;
 
 fn main() -> std::process::ExitCode {
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
     castrum_kit::run::<cloud::Gcp>()
 }

@@ -26,6 +26,6 @@ use openstack_sdk_auth_oidcclientcredentials as _;
 use openstack_sdk_auth_password as _;
 
 fn main() -> ExitCode {
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
     castrum_kit::run::<account::OpenStack>()
 }

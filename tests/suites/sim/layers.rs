@@ -61,5 +61,5 @@ fn engine_modules_import_only_lower_layers() {
 fn backup_crate_imports_nothing_of_the_installer() {
     let manifest = read(root().join("node-agent/backup/Cargo.toml"));
     let imports: Vec<_> = manifest.lines().filter(|line| line.starts_with("castrum")).collect();
-    assert_eq!(imports, ["castrum-model.workspace = true", "castrum-tls.workspace = true"]);
+    assert_eq!(imports, ["castrum-common.workspace = true", "castrum-model.workspace = true"]);
 }

@@ -62,7 +62,7 @@ impl AdminRouter {
         let identity =
             Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
 
-        castrum_tls::install_provider();
+        castrum_common::tls::install_provider();
         let mut builder = Client::builder()
             .no_proxy()
             .connect_timeout(CONNECT_TIMEOUT)

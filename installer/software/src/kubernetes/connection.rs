@@ -53,7 +53,7 @@ pub fn client(ca: &str, identity: &str, server_name: &str, address: SocketAddr) 
 
 /// A client that limits the time of each request, and the nesting of each response.
 pub fn with_config(mut config: Config) -> Result<Client, Error> {
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
     // The library would also repeat writes, and wait for minutes on an unavailable aggregated API.
     config.default_retry = false;
 

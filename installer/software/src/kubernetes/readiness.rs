@@ -213,7 +213,7 @@ fn validity(secret: &Secret) -> Option<Validity> {
     let key = PrivateKeyDer::from_pem_slice(&data.get("tls.key")?.0).ok()?;
 
     // Traefik supports more kinds of keys than rustls, so other errors prove nothing.
-    let pair = CertifiedKey::from_der(vec![leaf.clone()], key, &castrum_tls::provider());
+    let pair = CertifiedKey::from_der(vec![leaf.clone()], key, &castrum_common::tls::provider());
     if matches!(pair, Err(rustls::Error::InconsistentKeys(_))) { None } else { Validity::from_der(&leaf) }
 }
 

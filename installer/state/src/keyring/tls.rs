@@ -25,7 +25,7 @@ impl ClientTls {
         for ca in certificates("cluster CA certificate", ca)? {
             roots.add(ca).map_err(TlsError::Credentials)?;
         }
-        let config = ClientConfig::builder_with_provider(castrum_tls::provider())
+        let config = ClientConfig::builder_with_provider(castrum_common::tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::Credentials)?
             .with_root_certificates(roots)

@@ -401,7 +401,7 @@ mod tests {
         let [server, other] =
             [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap());
         let key = rustls_pki_types::PrivateKeyDer::Pkcs8(server.signing_key.serialize_der().into());
-        let provider = castrum_tls::provider();
+        let provider = castrum_common::tls::provider();
         let config =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config =

@@ -201,7 +201,7 @@ pub(crate) fn verify_certificate(identity: &Identity, pem: &str) -> Result<(), I
     let anchors = identity.authorities.iter().map(|ca| webpki::anchor_from_trusted_cert(ca));
     let anchors: Vec<_> =
         anchors.collect::<Result<_, _>>().map_err(|source| wrong("the cluster's CA", source))?;
-    let algorithms = castrum_tls::provider().signature_verification_algorithms.all;
+    let algorithms = castrum_common::tls::provider().signature_verification_algorithms.all;
     let client = (identity.role == Role::Master).then(webpki::KeyUsage::client_auth);
     for usage in client.into_iter().chain([webpki::KeyUsage::server_auth()]) {
         certificate

@@ -220,7 +220,7 @@ impl TestCluster {
     fn builder(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca_pem.as_bytes()).unwrap()).unwrap();
-        ClientConfig::builder_with_provider(castrum_tls::provider())
+        ClientConfig::builder_with_provider(castrum_common::tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)

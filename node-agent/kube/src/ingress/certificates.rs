@@ -57,7 +57,7 @@ impl Certificate {
             .map(|time| Timestamp::from_second(time.timestamp()).unwrap_or(Timestamp::MAX));
 
         // Traefik supports more kinds of keys than rustls, so other errors prove nothing.
-        let provider = castrum_tls::provider();
+        let provider = castrum_common::tls::provider();
         let pair = PrivateKeyDer::from_pem_slice(&key.0)
             .map(|key| CertifiedKey::from_der(chain.clone(), key, &provider));
         let has_foreign_key = matches!(pair, Ok(Err(rustls::Error::InconsistentKeys(_))));

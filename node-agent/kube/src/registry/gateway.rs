@@ -119,7 +119,7 @@ mod tests {
         let upstream = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, registry).into_future());
 
-        castrum_tls::install_provider();
+        castrum_common::tls::install_provider();
         let http = direct_client().build().unwrap();
         let gateway = Gateway::open(http.clone(), upstream).await.unwrap();
         let url = format!("http://{}/v2/", gateway.address);

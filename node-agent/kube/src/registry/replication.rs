@@ -159,7 +159,7 @@ mod tests {
     }
 
     async fn start() -> (TempDir, Writer) {
-        castrum_tls::install_provider();
+        castrum_common::tls::install_provider();
         let root = tempfile::tempdir().unwrap();
         let writer = storage(&root).open(root.path()).await.expect("`make setup-test` installs the registry");
         (root, writer)

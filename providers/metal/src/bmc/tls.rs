@@ -18,7 +18,7 @@ pub struct Verifier {
 
 impl Verifier {
     pub fn new(pin: Option<Digest>) -> Arc<Self> {
-        let crypto = castrum_tls::provider();
+        let crypto = castrum_common::tls::provider();
         Arc::new(Self { pin, crypto, rejection: Mutex::default() })
     }
 

@@ -106,7 +106,7 @@ fn list_directory(repository: &str, dir: &Path) -> Result<Vec<PackageInfo>, Stri
 }
 
 async fn download_index(url: &str, login: Option<Login>) -> reqwest::Result<String> {
-    castrum_tls::install_provider();
+    castrum_common::tls::install_provider();
     let client = reqwest::Client::builder().timeout(INDEX_TIMEOUT).build()?;
     let mut request = client.get(format!("{}/index.yaml", url.trim_end_matches('/')));
     if let Some(Login { username, password }) = login {

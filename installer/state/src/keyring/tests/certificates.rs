@@ -186,7 +186,7 @@ fn cli_client_certificate_is_valid_for_a_day() {
     assert!(check(&keyring, der, CLI_DNS, KeyUsage::server_auth(), NOW).is_err());
     assert!(check(&keyring, der, "masters-1", KeyUsage::client_auth(), NOW).is_err());
 
-    let provider = castrum_tls::provider();
+    let provider = castrum_common::tls::provider();
     let chain = || vec![CertificateDer::from(installer.certificate.der.clone())];
     let loaded = rustls::sign::CertifiedKey::from_der(chain(), private_key(&installer), &provider);
     assert!(loaded.is_ok(), "the key belongs to the certificate");

@@ -47,7 +47,7 @@ fn accepts(server: &Files, authority: &str, client: &Files, at: u64) -> bool {
         bundle.iter().map(|der| webpki::anchor_from_trusted_cert(der).expect("a CA")).collect();
     let der = client_certificate(client);
     let at = UnixTime::since_unix_epoch(std::time::Duration::from_secs(at));
-    let algorithms = castrum_tls::provider().signature_verification_algorithms.all;
+    let algorithms = castrum_common::tls::provider().signature_verification_algorithms.all;
     let certificate = webpki::EndEntityCert::try_from(&der).expect("a certificate");
     certificate
         .verify_for_usage(algorithms, &anchors, &[], at, webpki::KeyUsage::client_auth(), None, None)

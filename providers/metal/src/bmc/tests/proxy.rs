@@ -59,8 +59,8 @@ fn acceptor(ca_file: &Path) -> TlsAcceptor {
     let certificate =
         CertificateParams::new(["bmc.invalid".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
     let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let builder =
-        ServerConfig::builder_with_provider(castrum_tls::provider()).with_safe_default_protocol_versions();
+    let builder = ServerConfig::builder_with_provider(castrum_common::tls::provider())
+        .with_safe_default_protocol_versions();
     let config = builder.unwrap().with_no_client_auth().with_single_cert(vec![certificate.into()], key);
     Arc::new(config.unwrap()).into()
 }
