@@ -15,6 +15,7 @@ use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use castrum_common::atomic;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
@@ -23,7 +24,7 @@ use serde::de::DeserializeOwned;
 use tempfile::{NamedTempFile, TempDir, TempPath};
 
 use super::download::Downloader;
-use super::{ArtifactError, Result, atomic};
+use super::{ArtifactError, Result};
 
 /// A content-addressed cache directory on the local machine.
 #[derive(Debug, Clone)]

@@ -16,7 +16,6 @@
 //!
 //! Each [`Layer`] of a package's [`ContainerImage`] is a bundle too.
 
-pub mod atomic;
 mod bundle;
 mod cache;
 mod download;

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_state::store::is_stream;
 
 use crate::error::{Error, ErrorClass};

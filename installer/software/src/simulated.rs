@@ -7,7 +7,7 @@ use std::io;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{DataLossPlan, Disk, ObservedVolume};

@@ -1,4 +1,5 @@
-//! Code that all of the nodes' programs share.
+//! Code that Castrum's programs share: TLS, name resolution and atomic writes.
 
+pub mod atomic;
 pub mod nss;
 pub mod tls;

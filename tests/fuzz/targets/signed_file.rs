@@ -9,13 +9,9 @@
 
 #![no_main]
 
-extern crate self as castrum_artifacts;
 extern crate self as castrum_pki;
 extern crate self as rcgen;
 extern crate self as russh;
-
-#[path = "../../../installer/artifacts/src/atomic.rs"]
-mod atomic;
 
 mod keys {
     pub use ssh_key::{self, Algorithm, HashAlg, PrivateKey, PublicKey};

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_model::names::Digest;
 use castrum_state::store::Project;
 

@@ -5,7 +5,8 @@ use std::fs::{self, File};
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 
-use castrum_artifacts::{atomic, conda_program, digest_of};
+use castrum_artifacts::{conda_program, digest_of};
+use castrum_common::atomic;
 use castrum_image::ImageCache;
 use castrum_model::names::Digest;
 use castrum_software::sources::Location;

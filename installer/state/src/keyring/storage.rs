@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use backon::BlockingRetryable as _;
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_model::names::ClusterId;
 use castrum_provider::poll::retry_delays;
 

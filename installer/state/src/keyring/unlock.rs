@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use age::secrecy::SecretString;
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_model::names::ClusterId;
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;

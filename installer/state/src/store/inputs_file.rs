@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_model::names::Digest;
 
 use super::Project;

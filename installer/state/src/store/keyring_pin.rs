@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 
 use super::{Project, lock_file};
 use crate::keyring::KeyringError;

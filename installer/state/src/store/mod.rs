@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_config::blueprint::StateBackendConfig;
 use castrum_model::names::{ClusterId, ClusterName};
 use castrum_planner::event::{Event, EventKind};

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 use std::{fs, io};
 
-use castrum_artifacts::atomic;
+use castrum_common::atomic;
 use castrum_planner::lock::{ClusterRecord, Pins};
 
 use super::{Project, ProjectError, RemoteState, StateFile, lock_file};
