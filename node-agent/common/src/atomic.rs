@@ -17,6 +17,32 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     persist(stage(path, bytes, mode)?, path)
 }
 
+/// Like [`write()`], for a path with one writer at a time, in a directory that exists. The temporary file is `path` with
+/// the extension `new`, so the next call reuses the one that a killed writer left.
+pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let staged = path.with_extension("new");
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&staged)?;
+    file.write_all(bytes)?;
+    commit(&file, &staged, path)
+}
+
+/// Syncs `file`, which is open at the path `staged`, and durably renames it to `path`.
+pub fn commit(file: &File, staged: &Path, path: &Path) -> io::Result<()> {
+    file.sync_all()?;
+    rename(staged, path)
+}
+
+/// Renames a file, link or directory whose content is already on the disk, and syncs the new name.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    sync_directory(directory_of(to))
+}
+
+/// Makes the creation, renaming and removal of the entries of `dir` durable.
+pub fn sync_directory(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
 /// Writes `bytes` to a temporary file in the directory of `path`.
 pub fn stage(path: &Path, bytes: &[u8], mode: u32) -> io::Result<NamedTempFile> {
     let dir = directory_of(path);
@@ -33,14 +59,14 @@ pub fn stage(path: &Path, bytes: &[u8], mode: u32) -> io::Result<NamedTempFile> 
 pub fn persist(file: NamedTempFile, path: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist(path)?;
-    File::open(directory_of(path))?.sync_all()
+    sync_directory(directory_of(path))
 }
 
 /// Like [`persist`], but fails with [`io::ErrorKind::AlreadyExists`] if `path` exists.
 pub fn persist_new(file: NamedTempFile, path: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist_noclobber(path)?;
-    File::open(directory_of(path))?.sync_all()
+    sync_directory(directory_of(path))
 }
 
 /// Removes all temporary files of `path`, which killed writers leave behind. No other writer may be running.
@@ -80,6 +106,19 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"two");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path().join("a")).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn replace_reuses_a_leftover_and_creates_no_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("record.json");
+        fs::write(dir.path().join("record.new"), "a longer leftover").unwrap();
+        replace(&path, b"one", 0o600).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"one");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+
+        let error = replace(&dir.path().join("missing/record.json"), b"one", 0o600).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! The status file through which a controller answers the node agent's `statusFile` check.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use castrum_common::atomic;
 use rustix::fs::{Mode, OFlags};
 
 /// The content of the file while there is no problem. Any other content describes the problem.
@@ -52,17 +53,13 @@ pub fn runtime_directory() -> Result<PathBuf> {
 
 /// Replaces a file atomically and durably: after a power cut, it has all of its old text or all of the new.
 pub fn replace_file(path: &Path, text: &str) -> Result<()> {
-    let staged = path.with_extension("new");
-    let written = File::create(&staged).and_then(|mut file| file.write_all(text.as_bytes()));
-    let replaced = written.and_then(|()| rename_durably(&staged, path));
-    replaced.with_context(|| format!("failed to write {}", path.display()))
+    atomic::replace(path, text.as_bytes(), 0o666)
+        .with_context(|| format!("failed to write {}", path.display()))
 }
 
 /// Flushes the file `from` before it gets the name `to`, and the directory afterwards.
 pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
-    File::open(from)?.sync_all()?;
-    std::fs::rename(from, to)?;
-    File::open(to.with_file_name("."))?.sync_all()
+    atomic::commit(&File::open(from)?, from, to)
 }
 
 /// `None` only if the file does not exist. A file that cannot be read now may still have content that must be kept.

@@ -10,6 +10,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use castrum_common::atomic;
 use castrum_image::if_exists;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_provider::{EnsureRequest, ResourceSpec, now};
@@ -186,21 +187,18 @@ pub(crate) fn cluster_dir(root: &Path, cluster: &ClusterId) -> PathBuf {
 pub(crate) const PRIVATE: u32 = 0o600;
 
 /// Creates or truncates `path`, sets its mode, and only then writes `content`.
-pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<File> {
-    let write = || -> io::Result<File> {
+pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<()> {
+    let write = || -> io::Result<()> {
         let mut file = File::create(path)?;
         file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.write_all(content.as_ref())?;
-        Ok(file)
+        file.write_all(content.as_ref())
     };
     write().map_err(error::file("write", path))
 }
 
 /// Replaces `path` atomically with a file that only root may read.
 pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
-    let new = path.with_extension("new");
-    let file = write_file(&new, content, PRIVATE)?;
-    file.sync_data().and_then(|()| fs::rename(&new, path)).map_err(error::file("write", path))
+    atomic::replace(path, content, PRIVATE).map_err(error::file("write", path))
 }
 
 /// An exclusive `flock` on a directory, released on drop or when the process exits.

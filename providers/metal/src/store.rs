@@ -8,12 +8,12 @@
 //! ```
 
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use castrum_common::atomic;
 use castrum_image::{file_error, if_exists};
 use castrum_imager::Disk;
 use castrum_model::names::{ClusterId, Digest, NodeName, SiteName, Timestamp};
@@ -263,16 +263,8 @@ fn read_all<T: DeserializeOwned>(dir: &Path) -> Result<Vec<(String, T)>, Failure
 
 /// Replaces the file atomically and durably. The caller must hold a lock that covers the file.
 fn write(path: &Path, value: &impl Serialize) -> Result<(), Failure> {
-    let dir = path.parent().unwrap_or(path);
-    let temporary = path.with_extension("new");
-    create_private_dir(dir)?;
-    let replace = || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(value)?)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        File::open(dir)?.sync_all()
-    };
+    create_private_dir(atomic::directory_of(path))?;
+    let replace = || atomic::replace(path, &serde_json::to_vec_pretty(value)?, 0o666);
     replace().map_err(file_error("write", path))
 }
 

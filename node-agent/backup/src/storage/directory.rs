@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use castrum_common::atomic;
 use futures_util::{StreamExt as _, stream};
 use tempfile::NamedTempFile;
 
@@ -155,10 +156,8 @@ fn new_draft(drafts: &Path) -> io::Result<NamedTempFile> {
 }
 
 fn persist(draft: NamedTempFile, path: &Path) -> io::Result<()> {
-    draft.as_file().sync_all()?;
     create_directory(parent(path)?)?;
-    draft.persist(path)?;
-    sync_parent(path)
+    atomic::persist(draft, path)
 }
 
 /// Creates a directory and its parents durably.
@@ -172,7 +171,7 @@ fn create_directory(path: &Path) -> io::Result<()> {
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(parent(path)?)?.sync_all()
+    atomic::sync_directory(parent(path)?)
 }
 
 fn parent(path: &Path) -> io::Result<&Path> {

@@ -6,6 +6,7 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, symlink
 use std::path::{Component, Path, PathBuf};
 use std::thread;
 
+use castrum_common::atomic;
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Mode, OFlags};
@@ -44,8 +45,8 @@ pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, FileError> 
 pub(crate) fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     make_dir(parent(path))?;
     let temporary = temporary_sibling(path);
-    write_synced(&temporary, content, mode)?;
-    rename_synced(&temporary, path)
+    let file = write_file(&temporary, content, mode)?;
+    atomic::commit(&file, &temporary, path).map_err(FileError::context("replace", path))
 }
 
 /// Replaces a file atomically without waiting for the disk. A power loss may leave the file damaged.
@@ -112,8 +113,7 @@ fn sync_concurrently(paths: &[PathBuf]) -> Result<(), FileError> {
 
 /// Renames a file, link or directory, and flushes the new name to the disk.
 pub(crate) fn rename_synced(from: &Path, to: &Path) -> Result<(), FileError> {
-    fs::rename(from, to).map_err(FileError::context("replace", to))?;
-    sync_dir(parent(to))
+    atomic::rename(from, to).map_err(FileError::context("replace", to))
 }
 
 pub(crate) fn digest_of(path: &Path) -> Result<Digest, FileError> {
@@ -161,7 +161,7 @@ pub(crate) fn set_owner(path: &Path, owner: OwnerIds) -> Result<(), FileError> {
 }
 
 pub(crate) fn sync_dir(path: &Path) -> Result<(), FileError> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(FileError::context("sync", path))
+    atomic::sync_directory(path).map_err(FileError::context("sync", path))
 }
 
 /// Removes a file, a link, or a directory with all its contents. A missing path is not an error.
