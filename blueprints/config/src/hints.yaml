@@ -354,34 +354,7 @@
   terms: "--disable --tls-san --cluster-cidr"
   hint: "components are configured in the blueprint; see `castrum explain stack.settings`"
 
-# Keys of earlier versions of Castrum.
-- in: [a blueprint]
-  terms: limits
-  hint: "`limits` was split into `timeouts` and `rollout`; `castrum explain` lists their keys"
+# Docker Compose.
 - in: [a blueprint, a release]
   terms: compose
   hint: "Compose files are no longer supported; use `chart: castrum/app` for each service, or `manifests`"
-- in: [the `rollout` section]
-  terms: depotSeeds
-  hint: "`depotSeeds` no longer exists; remove it"
-- in: [the `timeouts` section]
-  terms: settle
-  hint: "`settle` was renamed to `timeouts.ready`"
-- in: [the `timeouts` section]
-  terms: silence
-  hint: "`silence` was renamed to `timeouts.heartbeat`"
-- in: [the `rollout` section]
-  terms: agentsAtOnce
-  hint: "`agentsAtOnce` was renamed to `rollout.maxUnavailable`"
-- in: [the `rollout` section]
-  terms: publicMinimum
-  hint: "`publicMinimum` was renamed to `rollout.minAvailable`"
-- in: [the `rollout` section]
-  terms: canary
-  hint: "`canary` was renamed to `rollout.minReady`"
-- in: [the `state` section]
-  terms: place
-  hint: "`place` was renamed to `state.url`"
-- in: [a kubernetes setting]
-  terms: maxBackupAgeHours
-  hint: "remove it; the alert `BackupOverdue` now follows the blueprint's `backup.schedule`"

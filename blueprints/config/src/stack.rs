@@ -86,7 +86,7 @@ pub struct Stack {
     pub secrets: BTreeMap<String, SharedSecret>,
     /// Whether this is the built-in stack or a copy of it. Releases, kubeconfigs, images and volumes need that.
     pub kubernetes: bool,
-    /// Whether any component in the stack's files has `restartOn`. Stacks written for Castrum 0.1.0 have none.
+    /// Whether any component in the stack's files has `restartOn`. If none has, `host.dns` and `host.mtu` restart every unit.
     declares_restarts: bool,
     /// The components. Each file `NAME/component.yaml` or `GROUP/NAME/component.yaml` defines one more.
     /// Template paths start at the stack directory.

@@ -118,7 +118,7 @@ impl DesiredRelease {
 pub enum ReleaseOwner {
     /// Only administrators can have written the records. `digest` is [`DesiredRelease::digest`], shortened.
     Castrum { digest: String },
-    /// The records have Castrum's label, but a tenant could have written them, as in version 0.1.0. The blueprint declares
+    /// The records have Castrum's label, but a tenant could have written them. The blueprint declares
     /// the release.
     Unverified,
     /// Like `Unverified`, but the blueprint has no such release, so nothing shows that Castrum installed it.
@@ -439,7 +439,7 @@ pub fn plan_software(
 ) -> SoftwarePlan {
     let mut plan = SoftwarePlan::default();
     let unknown = observed.iter().filter(|release| release.owner == ReleaseOwner::Unknown);
-    plan.ignored.extend(unknown.clone().map(|release| format!("{}/{}", release.namespace, release.name)));
+    plan.ignored.extend(unknown.map(|release| format!("{}/{}", release.namespace, release.name)));
 
     let mut trusted: Vec<&ObservedRelease> = observed.iter().filter(|release| release.is_trusted()).collect();
     // A release was installed after those that it needs.
@@ -459,17 +459,6 @@ pub fn plan_software(
             observed.iter().find(|other| other.name == name.as_str() && other.namespace == namespace)
         });
         plan.kept_edits.extend(current.iter().flat_map(|current| current.edits.kept.clone()));
-
-        // This is no conflict, because any tenant could have forged such a record to block the release.
-        if current.is_none() {
-            for other in unknown.clone().filter(|other| other.name == name.as_str()) {
-                plan.warnings.entry(name.clone()).or_default().push(format!(
-                    "an older Castrum may have installed `{name}` in the namespace `{}`, where it would stay \
-                     with its volumes; if you have changed `namespace`, restore it",
-                    other.namespace
-                ));
-            }
-        }
 
         match current.and_then(|current| find_conflict(name, release, current)) {
             None => plan.changes.extend(deploy(name, release, needs, current)),
@@ -748,7 +737,5 @@ mod tests {
             ["db", "app"]
         );
         assert_eq!(plan.ignored, ["tenant/old", "tenant/web"]);
-        assert_eq!(plan.warnings.len(), 1);
-        assert!(plan.warnings["web"][0].contains("installed `web` in the namespace `tenant`"));
     }
 }

@@ -29,7 +29,7 @@ const MAX_SUBCHART_DEPTH: u32 = 16;
 const NOT_A_CHART: &str = "name a chart's directory or `.tgz` archive, relative to the blueprint; for plain Kubernetes objects, use `manifests`";
 
 /// The `formatValue` of a package whose data format is the version of its application.
-pub const APP_VERSION_FORMAT: &str = ".Chart.AppVersion";
+const APP_VERSION_FORMAT: &str = ".Chart.AppVersion";
 
 /// File contents by relative path.
 pub type Files = BTreeMap<String, Vec<u8>>;
@@ -67,8 +67,6 @@ pub struct Package {
     pub format_value: Option<String>,
     /// The path of the value that defaults to `true` if the cluster orders a certificate for the value `host`.
     pub https_value: Option<String>,
-    /// The backup hooks of Castrum 0.1.0. Validation rejects them, and names their replacement.
-    pub backup: Option<Value>,
     pub add_on: Option<AddOn>,
 }
 

@@ -75,7 +75,7 @@ pub async fn run(
     mut accepted: watch::Receiver<Option<Arc<Manifest>>>,
 ) {
     // A manifest that names another node agent is about to be replaced, or else this process is. A renewal could then
-    // stop halfway. With a manifest of version 0.1.0, it would also restart every component before the node's drain.
+    // stop halfway.
     let own_binary = context.status.borrow().agent.clone();
     let update = accepted
         .wait_for(|manifest| manifest.as_ref().map(|manifest| &manifest.agent.digest) == own_binary.as_ref());

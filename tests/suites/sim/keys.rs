@@ -294,14 +294,13 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
     };
     assert!(published(&fixture).len() < 2, "masters should change one at a time while the store is healthy");
 
-    let mut on_old_connections = fixture.clone();
     let expired = Validity { from: Timestamp(0), until: fixture.now };
     for node in fixture.nodes() {
-        on_old_connections.edit_status(node.as_str(), |status| {
+        fixture.edit_status(node.as_str(), |status| {
             status.certificates.insert(CertificateUse::Components, expired);
         });
     }
-    assert_eq!(published(&on_old_connections).len(), 3, "the store only looks healthy");
+    assert_eq!(published(&fixture).len(), 3, "the store only looks healthy");
 
     for master in ["masters-1", "masters-2", "masters-3"] {
         fixture.set_phase(master, "store", Phase::Failing);

@@ -101,7 +101,7 @@ pub(crate) fn plan<'a>(
     for (live, enabled, content) in &reachable_nodes {
         let update = &updates[live.name];
         if outage.is_repaired_by(draft, update, &content.outline)
-            || replaces_expired_certificates(draft, live, update)
+            || replaces_expired_certificates(draft, live)
         {
             schedule.repairs.insert(live.name);
         }

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::keys::RotationStage;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Role};
-use castrum_model::status::{CertificateUse, Phase, Verdict};
+use castrum_model::status::{CertificateUse, Verdict};
 
 use crate::cluster::members;
 use crate::cluster::nodes::{
@@ -83,35 +82,10 @@ impl<'a> Outage<'a> {
 
 /// Whether the update replaces expired certificates that the node's components still use. Health alone does not show
 /// that, because a quorum store keeps working over the connections that it opened before the expiry.
-pub(super) fn replaces_expired_certificates(
-    draft: &Draft<'_>,
-    live: &ReachableNode<'_>,
-    update: &NodeUpdate<'_>,
-) -> bool {
-    let desired = draft.desired;
-    if !nodes::needs_expired_certificate_replaced(desired, live.name, Some(live.heartbeat)) {
-        return false;
-    }
-
-    let status = &live.heartbeat.status;
-    if status
-        .certificates
-        .get(&CertificateUse::Components)
-        .is_some_and(|validity| validity.until <= draft.now)
-    {
-        return true;
-    }
-
-    // A node agent of version 0.1.0 reports only its own certificate, which was already replaced over SSH.
-    let works = |name: &ComponentName| {
-        let component = &status.components[name];
-        component.phase == Phase::Healthy
-            && component.checks.values().all(|check| check.verdict == Verdict::Ok)
-    };
-    let is_impaired = status.components.is_empty() || update.differing.iter().any(|name| !works(name));
-    let stops_store = update.differing.iter().any(|name| desired.renderer.is_quorum(name) && works(name));
-    // A rotation also changes the credentials, possibly long after the expiry.
-    is_impaired && !stops_store && desired.keys.stage == RotationStage::Steady
+pub(super) fn replaces_expired_certificates(draft: &Draft<'_>, live: &ReachableNode<'_>) -> bool {
+    let in_use = live.heartbeat.status.certificates.get(&CertificateUse::Components);
+    nodes::needs_expired_certificate_replaced(draft.desired, live.name, Some(live.heartbeat))
+        && in_use.is_some_and(|validity| validity.until <= draft.now)
 }
 
 /// Whether the update changes a failed component that a drain of the node would need.

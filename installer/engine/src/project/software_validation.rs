@@ -9,10 +9,9 @@ use castrum_config::document::{Code, Problem};
 use castrum_config::hints;
 use castrum_config::software::{ChartRef, Release, ReleaseSource, SecretSource};
 use castrum_config::stack::{KubernetesComponent, Stack};
-use castrum_kube_api::backups::CHECK_ANNOTATION;
 use castrum_model::diagnostic::{did_you_mean, quote};
 use castrum_model::names::ReleaseName;
-use castrum_software::chart::{APP_VERSION_FORMAT, Chart, recipes_of, secret_sources, set_value, value_at};
+use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::sops;
 use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
 use castrum_state::text::clean;
@@ -348,15 +347,7 @@ fn check_package(chart: &Chart) -> Result<(), Error> {
             Error::other(text).hint("copy it next to the blueprint, and name its directory as the `chart`")
         );
     }
-
-    let Some(hooks) = &chart.package.backup else { return Ok(()) };
-    let format_value = hooks["formatValue"].as_str().unwrap_or(APP_VERSION_FORMAT);
-    let text = format!("the chart `{}` has backup hooks, which Castrum no longer runs", chart.metadata.name);
-    Err(Error::other(text).hint(format!(
-        "in its `castrum.yaml`, replace `backup` with `formatValue: {}`; its volumes are backed up at a point in \
-         time, and the pod annotation `{CHECK_ANNOTATION}` can test them",
-        clean(format_value)
-    )))
+    Ok(())
 }
 
 /// The values that Helm validates, with placeholders for secrets and image references.

@@ -54,8 +54,6 @@ use super::personal_keys::PersonalKeys;
 use super::{KeyringError, Unlock};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
-/// The start of a keyring in format version 1, which was not an age file.
-const OLD_MAGIC: &[u8] = br#"{"format":"castrum-"#;
 const FORMAT_VERSION: u64 = 2;
 const IDENTITY_TAG: &str = "castrum-identity";
 const ADMINISTRATORS_TAG: &str = "castrum-administrators";
@@ -251,9 +249,7 @@ fn read_header(path: &Path, input: &mut impl BufRead) -> Result<String, KeyringE
         input.read_until(b'\n', &mut header).map_err(|source| read_error(path, source))?;
         let line = &header[start..];
         let path = path.to_owned();
-        if start == 0 && line.starts_with(OLD_MAGIC) {
-            return Err(KeyringError::OldFormat { path });
-        } else if start == 0 && !AGE_MAGIC.starts_with(line) {
+        if start == 0 && !AGE_MAGIC.starts_with(line) {
             return Err(KeyringError::NotAKeyring { path });
         } else if !line.ends_with(b"\n") {
             return Err(KeyringError::Truncated { path });

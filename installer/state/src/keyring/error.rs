@@ -111,9 +111,6 @@ pub enum KeyringError {
     NotAKeyring { path: PathBuf },
     #[error("{path} has format version {found}, but this Castrum supports only version {supported}")]
     NewerFormat { path: PathBuf, found: u64, supported: u64 },
-    /// The file has format version 1, which was not an age file.
-    #[error("{path} has the encryption format of an older Castrum, which this version cannot read")]
-    OldFormat { path: PathBuf },
     #[error("{path} is the keyring of cluster {found}, not of cluster {expected}")]
     OtherCluster { path: PathBuf, found: ClusterId, expected: ClusterId },
     #[error("{path} is truncated")]
@@ -229,10 +226,6 @@ impl KeyringError {
             }
             Self::NoConfigDir => "set HOME, or XDG_CONFIG_HOME, to an absolute path",
             Self::PassphraseNotUtf8 => "use a passphrase that is UTF-8 text",
-            Self::OldFormat { .. } => {
-                "use the Castrum version that wrote the file; or move the keyring and its key file in \
-                 `~/.config/castrum/keys/` elsewhere, run `castrum state recover`, and create new backups"
-            }
             Self::Keys(IssueError::Pki(PkiError::Clock(_))) => "correct the system clock on this machine",
             Self::Keys(IssueError::RotationInProgress) => {
                 "run `castrum apply` to finish the rotation; `castrum keys list` shows its progress"

@@ -1,7 +1,6 @@
 //! age's recipient types `ssh-ed25519` and `ssh-rsa`, which encrypt a file key to an SSH key.
 //!
-//! The `age` crate has them too, but needs a version of `rsa` that conflicts with that of `russh`. The format is
-//! defined by <https://github.com/FiloSottile/age/tree/main/agessh>, and the tests compare with the `age` program.
+//! The format is defined by <https://github.com/FiloSottile/age/tree/main/agessh>, and the tests compare with the `age` program.
 
 use std::collections::HashSet;
 use std::io;

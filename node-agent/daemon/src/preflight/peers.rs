@@ -67,8 +67,8 @@ async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer)
     let began = Instant::now();
     let probed: ProbeResponse = match cluster.client.json(peer, call).await {
         Ok(probed) => probed,
-        // Skip a peer that runs an older version (404), or that has no manifest yet (503).
-        Err(HttpError::Status { status: 404 | 503, .. }) => return None,
+        // Skip a peer that has no manifest yet.
+        Err(HttpError::Status { status: 503, .. }) => return None,
         Err(error) => {
             return Some(PeerMeasurement { agent_error: Some(chain(&error)), ..PeerMeasurement::default() });
         }

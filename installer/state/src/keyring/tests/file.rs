@@ -174,13 +174,6 @@ fn updates_reuse_the_key_that_the_passphrase_protects() {
 }
 
 #[test]
-fn keyring_in_format_version_1_gives_the_old_format_error() {
-    let old = b"{\"format\":\"castrum-keyring\",\"format_version\":1}\nAAAA\n";
-    let error = KeyringFixture::new().with_keyring().open_corrupted(|_| old.to_vec());
-    assert!(matches!(error, KeyringError::OldFormat { .. }), "{error}");
-}
-
-#[test]
 fn reseal_switches_from_key_file_to_passphrase() {
     let fixture = KeyringFixture::new().with_keyring();
     let before = fixture.file().open().expect("a keyring").ca_der();
