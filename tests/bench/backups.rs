@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use castrum_backup::{Keys, Store, backup_name, recovery, storage};
 use castrum_model::backup::{Backup, BackupSettings, Consistency, Verification};
 use castrum_model::manifest::ACTIVE_DIR;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_tests::backups::{BUCKET_URL, Bucket, KEY_ID, SECRET, mount_pool, parse_backups};
 use serde_json::{Value, json};
 

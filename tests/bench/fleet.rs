@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use castrum_artifacts::Cache;
 use castrum_config::blueprint::StackConfig;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_software::chart::Chart;
 use castrum_software::helm;
 use serde_json::{Value, json};

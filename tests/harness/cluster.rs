@@ -12,7 +12,7 @@ use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
 use castrum_model::os::Architecture;
 use castrum_model::resource::{Capabilities, Disk, Size};
 use castrum_planner::desired::{Desired, resolve};
-use castrum_planner::lock::{ClusterRecord, LockedComponent};
+use castrum_planner::record::{ClusterRecord, LockedComponent};
 use serde_json::{Value, json};
 
 /// The declaration of a test cluster: all inputs that resolve to its desired state.

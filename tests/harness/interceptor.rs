@@ -23,9 +23,9 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{NodeName, ResourcePath, Role, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Step;
+use castrum_planner::record::{ClusterState, StateChange};
 use castrum_provider::{
     Capabilities, Clock, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, Fleet, FleetEvent,
     NodeEndpoint, Observation, PowerControl, PowerState, Provider, Publication, RemoveOutcome,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use castrum_model::membership::{MemberList, MemberLists};
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::{ClusterState, PendingRestore, StateChange};
+use castrum_planner::record::{ClusterState, PendingRestore, StateChange};
 use serde::Serialize;
 
 /// Sets up a [`ClusterState`] for a test.

@@ -10,8 +10,8 @@ use castrum_model::names::{ComponentName, NodeName, SiteName};
 
 use crate::cluster::members::is_healthy;
 use crate::desired::Desired;
-use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
+use crate::record::{LockedComponent, Pins};
 
 pub use members::{abandoned_restores, all_masters_lost, lost_members};
 pub use survivors::{QuorumLoss, RecoveryRefusal, quorum_loss};

@@ -32,11 +32,11 @@ use castrum_model::resource::{
 use castrum_model::settings::Settings;
 use itertools::Itertools;
 
-use crate::lock::{
+use crate::observed::{DecommissionStage, Heartbeat, Observed};
+use crate::record::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
     machine_role, node_ordinals, site_machines, undeclared_hosts,
 };
-use crate::observed::{DecommissionStage, Heartbeat, Observed};
 use crate::requirements::for_kind;
 use crate::{firewall, wireguard};
 use infrastructure::{AGENT, Infrastructure};

@@ -12,8 +12,8 @@ use castrum_model::settings::Settings;
 use itertools::Itertools;
 
 use crate::desired::Desired;
-use crate::lock::{ClusterRecord, ClusterState, Pins};
 use crate::observed::Observed;
+use crate::record::{ClusterRecord, ClusterState, Pins};
 
 /// Whether any address may reach the API. A cluster that ran without the firewall keeps that until its masters' site has `admin`.
 pub fn is_api_open(blueprint: &Blueprint, stack: &Stack, state: &ClusterState) -> bool {
@@ -112,7 +112,7 @@ mod tests {
     use castrum_model::names::ClusterId;
 
     use super::*;
-    use crate::lock::{StateChange, component_configs};
+    use crate::record::{StateChange, component_configs};
 
     #[test]
     fn upgraded_cluster_keeps_its_api_open_until_it_has_admin() {

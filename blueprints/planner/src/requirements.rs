@@ -9,7 +9,7 @@ use castrum_model::names::{ComponentName, Role};
 use castrum_model::os::Architecture;
 use castrum_model::preflight::{ComponentRequirements, Conflict, Platform, Requirements, ServedPort};
 
-use crate::lock::Pins;
+use crate::record::Pins;
 
 #[cfg(test)]
 mod tests;

@@ -12,8 +12,8 @@ use crate::backup::is_newer;
 use crate::data_loss::DataLoss;
 pub use crate::data_loss::DeletedClaim;
 use crate::diff::ObjectChange;
-use crate::lock::ClusterState;
 pub use crate::plan::ReleaseAction;
+use crate::record::ClusterState;
 
 /// A map with a longer path counts as one value. A forged record could otherwise repeat a huge key for each of its values.
 const MAX_PATH_BYTES: usize = 256;

@@ -19,9 +19,9 @@ use castrum_model::wireguard::{COMPONENT, ListedNode, PORT, PeerList, PublicKey,
 use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdates};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
-use crate::lock::ClusterState;
 use crate::observed::Observed;
 use crate::plan::{Action, FailureArea, FailureReason, StepReason, Subject, WaitReason};
+use crate::record::ClusterState;
 
 /// Whether nodes may exchange traffic outside the tunnel, because the cluster was installed without it.
 pub fn has_clear_traffic(state: &ClusterState) -> bool {

@@ -2,7 +2,7 @@
 
 use castrum_config::document::Findings;
 use castrum_model::names::NodeName;
-use castrum_planner::lock::LockError;
+use castrum_planner::record::LockError;
 use castrum_provider::{Failure, FailureClass};
 use castrum_software::ErrorKind;
 use castrum_state::keyring::KeyringError;

@@ -19,7 +19,7 @@ use castrum_config::blueprint::{Blueprint, Site};
 use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
 use castrum_model::os::Architecture;
-use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
+use castrum_planner::record::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
 use castrum_software::sources::{Location, satisfies};
 use castrum_state::events::Events;
 use castrum_state::text::{chain, clean};
@@ -389,7 +389,7 @@ fn unreadable(path: &Path) -> impl Fn(io::Error) -> Error {
 mod tests {
     use castrum_model::manifest::Blob;
     use castrum_model::package::LockedPackage;
-    use castrum_planner::lock::{LockedChart, LockedStack, SoftwarePins};
+    use castrum_planner::record::{LockedChart, LockedStack, SoftwarePins};
 
     use super::*;
 

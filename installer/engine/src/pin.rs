@@ -14,8 +14,8 @@ use castrum_model::names::{ComponentName, Digest, SiteName};
 use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
 use castrum_planner::event::EventKind;
-use castrum_planner::lock::{ImageKey, LockedComponent, LockedImage, Pins};
 use castrum_planner::plan::{StepId, StepReason};
+use castrum_planner::record::{ImageKey, LockedComponent, LockedImage, Pins};
 use castrum_provider::Failure;
 use castrum_state::events::Events;
 
@@ -374,7 +374,7 @@ mod tests {
     use castrum_config::blueprint::StackConfig;
     use castrum_config::stack::Stack;
     use castrum_config::stacks;
-    use castrum_planner::lock::ClusterRecord;
+    use castrum_planner::record::ClusterRecord;
 
     use super::*;
     use castrum_software::chart::Chart;

@@ -12,7 +12,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::software::SecretSource;
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::{Digest, ReleaseName};
-use castrum_planner::lock::{Pins, SoftwarePins};
+use castrum_planner::record::{Pins, SoftwarePins};
 use castrum_planner::software::{
     DeletedClaim, DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, ReleaseConflict,
     SkippedRelease, SoftwarePlan, ValueDigests, plan_software,
@@ -426,7 +426,7 @@ pub(crate) fn redact(deployments: &BTreeMap<ReleaseName, Deployment>, mut error:
 #[cfg(test)]
 mod tests {
     use castrum_config::document::VariableInputs;
-    use castrum_planner::lock::LockedChart;
+    use castrum_planner::record::LockedChart;
     use castrum_planner::software::ReleaseOwner;
 
     use super::*;

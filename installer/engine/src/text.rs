@@ -3,7 +3,7 @@
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::Digest;
 use castrum_planner::change::Difference;
-use castrum_planner::lock::Attribute;
+use castrum_planner::record::Attribute;
 use castrum_planner::safety::Violation;
 use castrum_provider::Failure;
 use castrum_state::text::{chain, clean};

@@ -7,7 +7,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_kube_api::images::{is_repository, is_tag};
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
-use castrum_planner::lock::LockedContainerImage;
+use castrum_planner::record::LockedContainerImage;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;

@@ -10,7 +10,7 @@ use castrum_config::hints;
 use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
 use castrum_model::diagnostic::did_you_mean;
 use castrum_model::names::{Digest, ReleaseName};
-use castrum_planner::lock::LockedChart;
+use castrum_planner::record::LockedChart;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::{Chart, Files, Metadata, Package};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use castrum_engine::cancel::{Cancel, Canceller};
 use castrum_engine::reconcile::{Engine, Outcome, ProjectPort, Sites};
 use castrum_planner::desired::{Desired, resolve};
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Progress;
 use castrum_planner::planner::plan;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider::{ProcessProvider, Provider};
 use castrum_provider_sim::World;
 use castrum_state::events::Events;
@@ -61,7 +61,7 @@ impl CloudCluster {
         let world = World::new(cluster.record.pins.cluster_id.clone());
         let hybrid = Arc::new(HybridProvider::new(Arc::clone(&cloud), &world));
         let sites = Sites(BTreeMap::from([(site(), Arc::clone(&hybrid) as Arc<dyn Provider>)]));
-        let wanted = castrum_planner::lock::ImageKey::all(&cluster.blueprint);
+        let wanted = castrum_planner::record::ImageKey::all(&cluster.blueprint);
         castrum_engine::pin::pin_images(&sites, &wanted, &mut cluster.record.pins)
             .await
             .expect("the account has images");

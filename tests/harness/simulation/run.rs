@@ -11,9 +11,9 @@ use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Role, 
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::forecast::{forecast, forecast_each_node};
-use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, StepReason};
+use castrum_planner::record::{ClusterRecord, PendingRestore, StateChange};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
 use castrum_state::events::{Events, Listener};

@@ -13,8 +13,8 @@ use std::time::Duration;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::NodeName;
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::StepId;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider::{PowerState, Publication};
 use castrum_tests::print_uncaptured;
 

@@ -4,8 +4,8 @@ use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvaila
 use castrum_model::resource::UnobservedSite;
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::change::forget_deleted_nodes;
-use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{Action, Condition, FailureArea, Progress};
+use castrum_planner::record::StateChange;
 use castrum_provider::{PowerControl as _, PowerState};
 use castrum_provider_sim::{ComponentBehavior, Range, Settings, SimEventKind};
 use castrum_tests::cluster::small;

@@ -3,8 +3,8 @@
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::Timestamp;
-use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{FailureArea, Progress};
+use castrum_planner::record::StateChange;
 use castrum_provider_sim::{ComponentBehavior, Range, Settings, SimEventKind};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::fixture::name;

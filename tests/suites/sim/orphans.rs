@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use castrum_model::names::{NodeName, ResourcePath};
 use castrum_planner::destroy::plan_destroy;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Progress;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider_sim::{Audit, Faults, Settings};
 use castrum_tests::assertions::{assert_converged, assert_no_duplicates};
 use castrum_tests::cluster::{Cluster, small};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::lock::{StateChange, component_configs};
 use castrum_planner::plan::Progress;
+use castrum_planner::record::{StateChange, component_configs};
 use castrum_provider_sim::{Settings, SimEventKind};
 use castrum_tests::cluster::{Cluster, small, with_masters};
 use castrum_tests::harness::{Harness, on_sim};

@@ -9,10 +9,10 @@ use castrum_model::resource::{Capabilities, Disk, MachineProperty, PowerState, U
 use castrum_model::status::Phase;
 use castrum_planner::change::{MachineDiff, update_replacement_marks};
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{NodeLifecycle, StateChange, machine_configs};
 use castrum_planner::membership::{MasterChangeError, masters_to_pin};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Condition, FailureArea, Progress, Step};
+use castrum_planner::record::{NodeLifecycle, StateChange, machine_configs};
 use castrum_planner::safety::{AvailabilityRule, check_disruption};
 use castrum_provider_sim::{ComponentBehavior, Faults, Range, Settings, Sim, SimEventKind};
 use castrum_tests::assertions::{assert_converged, min_serving_nodes};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::lost_members;
-use castrum_planner::lock::{PendingRestore, StateChange};
 use castrum_planner::plan::Progress;
+use castrum_planner::record::{PendingRestore, StateChange};
 use castrum_provider::Provider as _;
 use castrum_provider_sim::{ComponentBehavior, Settings};
 use castrum_tests::assertions::assert_converged;

@@ -13,8 +13,8 @@ use castrum_planner::backup::{
     quorum_loss,
 };
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_planner::plan::{Action, FailureArea, Progress};
+use castrum_planner::record::{ClusterRecord, PendingRestore, StateChange};
 use castrum_planner::safety::check_disruption;
 use castrum_provider::{PowerControl as _, PowerState, Provider as _};
 use castrum_provider_sim::{Settings, SimEventKind};

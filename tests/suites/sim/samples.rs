@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_tests::cloud::castrum;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

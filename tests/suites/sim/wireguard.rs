@@ -2,8 +2,8 @@
 
 use castrum_model::names::{Role, Timestamp};
 use castrum_model::wireguard::{PathCondition, PathReport, PeerList, Report};
-use castrum_planner::lock::StateChange;
 use castrum_planner::plan::Action;
+use castrum_planner::record::StateChange;
 use castrum_planner::wireguard::paths::{self, PathCause};
 use castrum_tests::cluster::kubernetes;
 use castrum_tests::fixture::{PlanFixture, machine, name};

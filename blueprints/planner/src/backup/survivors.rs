@@ -9,8 +9,8 @@ use itertools::Itertools;
 
 use crate::cluster::members::{is_healthy, member_list};
 use crate::desired::Desired;
-use crate::lock::{ClusterState, StateChange};
 use crate::observed::Observed;
+use crate::record::{ClusterState, StateChange};
 
 /// The members of a store that has lost its quorum.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use super::{ComponentDeployment, Difference};
-use crate::lock::{AppliedConfig, AppliedConfigs, Attribute};
+use crate::record::{AppliedConfig, AppliedConfigs, Attribute};
 
 const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
 const LIVE_FILE: &str = "the file is replaced at once, without a restart";

@@ -9,7 +9,7 @@ use castrum_config::stack::{Reversibility, Stack};
 use castrum_model::names::ComponentName;
 
 use super::{Change, DeployedVersions, Difference};
-use crate::lock::{ClusterState, IrreversibleChange, IrreversibleChanges};
+use crate::record::{ClusterState, IrreversibleChange, IrreversibleChanges};
 
 /// The irreversible differences in `changes` that need a backup first, because they can affect the data of a
 /// component with backups. If no node has begun the change, an earlier backup does not count, because

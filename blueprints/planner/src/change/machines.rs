@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Difference;
 use crate::desired::{Desired, image_name};
-use crate::lock::{
+use crate::observed::Observed;
+use crate::record::{
     Attribute, ClusterRecord, ClusterState, MachineConfig, MachineConfigs, NodeLifecycle, StateChange,
     highest_ordinal, ordinal_offset,
 };
-use crate::observed::Observed;
 
 /// The differences between the applied and the desired machines of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -391,7 +391,7 @@ fn join_or_none(names: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lock::LockedSite;
+    use crate::record::LockedSite;
     use castrum_model::resource::{ListedHost, MachineSettings};
 
     fn group(text: &str) -> GroupName {
@@ -489,7 +489,7 @@ mod tests {
                 ..Capabilities::default()
             };
             let capabilities = BTreeMap::from([("here".parse().expect("a name"), provider)]);
-            (crate::lock::machine_configs(&blueprint, &capabilities), capabilities)
+            (crate::record::machine_configs(&blueprint, &capabilities), capabilities)
         };
         let mut record =
             ClusterRecord::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));

@@ -26,7 +26,7 @@ use castrum_model::names::{ComponentName, GroupName, NodeName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::lock::{AppliedConfig, AppliedConfigs, Attribute, ClusterState, StateChange};
+use crate::record::{AppliedConfig, AppliedConfigs, Attribute, ClusterState, StateChange};
 use differences::ComponentComparison;
 pub use irreversible::to_back_up;
 pub use machines::{

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{NodeName, ResourcePath, SiteName};
 
-use crate::lock::{LockedSite, Pins, declared_hosts, undeclared_hosts};
 use crate::observed::Observed;
+use crate::record::{LockedSite, Pins, declared_hosts, undeclared_hosts};
 
 impl Pins {
     /// Pins the sites before anything is created in them. An unobserved site keeps its last applied settings.
@@ -89,7 +89,7 @@ mod tests {
     use castrum_model::resource::{ListedHost, ObservedMachine, ObservedResource, PowerState};
 
     use super::*;
-    use crate::lock::ClusterRecord;
+    use crate::record::ClusterRecord;
 
     #[test]
     fn recorded_address_changes_only_when_the_node_is_replaced() {

@@ -9,7 +9,7 @@ use castrum_model::names::Digest;
 use castrum_model::package::LockedPackage;
 
 use super::*;
-use crate::lock::{ClusterRecord, LockedComponent, component_configs};
+use crate::record::{ClusterRecord, LockedComponent, component_configs};
 
 /// Components that extend the example stack with the other kinds of change rules.
 const COMPONENTS: &str = r"
@@ -341,7 +341,7 @@ fn irreversible_changes_that_affect_data_are_backed_up_once() {
         "a different change needs its own backup"
     );
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 1 };
-    let restore = crate::lock::PendingRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
+    let restore = crate::record::PendingRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
     let component = name("etcd");
     let lost = BTreeSet::new();
     state.apply(StateChange::BeginRestore { component, restore, lost });

@@ -6,7 +6,7 @@ use castrum_model::names::ComponentName;
 
 use super::nodes::{NodeState, component_status};
 use crate::draft::Draft;
-use crate::lock::PendingRestore;
+use crate::record::PendingRestore;
 
 /// The pending restores whose snapshot is on a master.
 pub(crate) type RestoreProgress = BTreeMap<ComponentName, PendingRestore>;

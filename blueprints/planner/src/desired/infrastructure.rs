@@ -16,7 +16,7 @@ use castrum_model::resource::{
 };
 
 use super::ResolveError;
-use crate::lock::{group_zones, inherited_settings, machine_role};
+use crate::record::{group_zones, inherited_settings, machine_role};
 
 // The names of the resources that exist once per site.
 const NETWORK: &str = "nodes";

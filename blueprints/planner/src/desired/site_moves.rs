@@ -11,8 +11,8 @@ use castrum_model::resource::{Capabilities, ResourceSpec};
 
 use super::ResolveError;
 use super::infrastructure::Infrastructure;
-use crate::lock::{LockedSite, Pins};
 use crate::observed::Observed;
+use crate::record::{LockedSite, Pins};
 
 /// The moves between sites that have not ended.
 #[derive(Debug, Default)]

@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{FailureArea, StepId};
-use crate::lock::StateChange;
+use crate::record::StateChange;
 
 /// One step of a plan. It is plain data and leaves no decisions to the executor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

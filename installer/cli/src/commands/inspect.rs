@@ -8,8 +8,8 @@ use castrum_config::stack::Stack;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
 use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Plan;
+use castrum_planner::record::ClusterRecord;
 use castrum_software::kubernetes::overview::overview;
 use castrum_state::text::clean;
 

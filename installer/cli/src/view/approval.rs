@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::{NodeName, ResourcePath};
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_planner::record::ClusterRecord;
 use castrum_state::keyring::Unlock;
 use castrum_state::text::clean;
 

@@ -8,7 +8,7 @@ use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::diff::ObjectChange;
-use castrum_planner::lock::Attribute;
+use castrum_planner::record::Attribute;
 use castrum_planner::safety::DisruptionReport;
 use castrum_planner::software::SoftwarePlan;
 use castrum_planner::volume_moves::PlannedMove;

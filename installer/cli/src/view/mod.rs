@@ -49,9 +49,9 @@ use castrum_engine::ops::BackupHealth;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, Diagnosis, ObservedApi};
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
+use castrum_planner::record::ClusterRecord;
 
 /// The cluster state that views render.
 #[derive(Debug, Clone, Copy)]

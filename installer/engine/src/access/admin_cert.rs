@@ -5,7 +5,7 @@ use std::path::Path;
 
 use castrum_config::stack::KubernetesStack;
 use castrum_model::trust::node_dns;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider::NodeEndpoint;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{IssuedCertificate, Keyring};

@@ -9,7 +9,7 @@ use castrum_backup::storage::{self, Storage};
 use castrum_backup::{Keys, Store, remote};
 use castrum_model::backup::BackupSettings;
 use castrum_model::names::{ClusterId, NodeName};
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider::SecretRef;
 use castrum_state::keyring::{BackupKeysFile, PersonalKeys, Unlock};
 use castrum_state::store::{Bucket, StateError};

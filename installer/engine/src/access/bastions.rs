@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::SiteName;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider::Failure;
 use castrum_provider_ssh::SshOptions;
 use castrum_state::text::{chain, clean};

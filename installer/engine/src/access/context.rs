@@ -1,8 +1,8 @@
 //! The methods through which a [`Context`] reaches its infrastructure. Those in `project` contact nothing but the state.
 
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_planner::record::ClusterRecord;
 
 use super::bastions::site_bastions;
 use super::environment::Environment;

@@ -11,7 +11,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
 use castrum_model::names::Digest;
-use castrum_planner::lock::{ClusterRecord, Pins, upgrade_pins};
+use castrum_planner::record::{ClusterRecord, Pins, upgrade_pins};
 use castrum_provider::Fleet;
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::Trust;

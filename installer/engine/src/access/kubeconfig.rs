@@ -14,7 +14,7 @@ use castrum_config::stack::{KubernetesComponent, KubernetesStack};
 use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_software::kubernetes::connection;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::{Project, login_name};

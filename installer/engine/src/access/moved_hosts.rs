@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use castrum_model::names::{NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost, ObservedResource};
-use castrum_planner::lock::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
+use castrum_planner::record::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
 use castrum_state::text::clean;
 use itertools::Itertools;
 
@@ -208,7 +208,7 @@ pub(crate) async fn follow_moved_hosts(
 mod tests {
     use castrum_model::names::{ClusterId, Timestamp};
     use castrum_model::resource::{ObservedMachine, PowerState};
-    use castrum_planner::lock::LockedSite;
+    use castrum_planner::record::LockedSite;
     use serde_json::json;
 
     use super::*;

@@ -4,7 +4,7 @@ use castrum_config::blueprint::Site;
 use castrum_model::names::{ResourceKind, SiteName};
 use castrum_model::resource::Capabilities;
 use castrum_model::settings::Settings;
-use castrum_planner::lock::{ClusterRecord, LockedSite};
+use castrum_planner::record::{ClusterRecord, LockedSite};
 use serde_json::Value;
 
 use crate::error::Error;

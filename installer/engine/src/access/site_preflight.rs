@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
-use castrum_planner::lock::{ImageKey, LockedImage};
 use castrum_planner::plan::{Action, EnsureStep, Forecast};
+use castrum_planner::record::{ImageKey, LockedImage};
 use castrum_provider::{Failure, Provider};
 use schemars::JsonSchema;
 use serde::Serialize;

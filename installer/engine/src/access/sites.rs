@@ -10,7 +10,7 @@ use castrum_config::stack::{Stack, container_ranges};
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_planner::desired::{host_firewall_rules, host_requirements, listening_ports};
-use castrum_planner::lock::{ClusterRecord, LockedSite, existing_machines, inventory, undeclared_hosts};
+use castrum_planner::record::{ClusterRecord, LockedSite, existing_machines, inventory, undeclared_hosts};
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;

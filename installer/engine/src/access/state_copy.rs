@@ -1,7 +1,7 @@
 //! Compares the project's state with the copies that the masters keep.
 
 use castrum_model::wire::StateCopy;
-use castrum_planner::lock::{ClusterRecord, ClusterState};
+use castrum_planner::record::{ClusterRecord, ClusterState};
 use castrum_provider::Fleet;
 use castrum_state::store::Project;
 

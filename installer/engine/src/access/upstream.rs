@@ -8,7 +8,7 @@ use castrum_artifacts::{ArtifactSpec, ResolvedSource, UpstreamSource};
 use castrum_config::stack::{minor_of, next_version, release_of};
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
-use castrum_planner::lock::{LockedComponent, Pins};
+use castrum_planner::record::{LockedComponent, Pins};
 use futures_util::future::try_join_all;
 
 use crate::error::Error;

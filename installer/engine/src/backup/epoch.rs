@@ -4,7 +4,7 @@
 //! a restore begins: state and bucket get a new epoch ──▶ all data is back: the masters get it too
 //! ```
 
-use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::backups;
 
 use super::{declares_controller, default_store, refuse_during_restore};

@@ -18,7 +18,7 @@ use castrum_config::stack::KubernetesComponent;
 use castrum_kube_api::backups::BackupStatus;
 use castrum_model::names::ComponentName;
 use castrum_model::volumes::ClaimName;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_software::kubernetes::backups;
 
 use crate::access::backup_store::BackupSource;

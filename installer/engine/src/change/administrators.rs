@@ -6,7 +6,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_model::keys::RotationStage;
 use castrum_model::names::ReleaseName;
 use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare};
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_planner::software::{ReleaseAction, SoftwarePlan};
 use castrum_state::keyring::{AdministratorKey, Administrators, KeyringFile, PersonalKeys};
 use itertools::Itertools as _;

@@ -2,7 +2,7 @@
 
 use castrum_config::watch::WatchPolicy;
 use castrum_model::names::Digest;
-use castrum_planner::lock::{ClusterRecord, LastApply, Pins, SoftwarePins, StateChange};
+use castrum_planner::record::{ClusterRecord, LastApply, Pins, SoftwarePins, StateChange};
 use castrum_state::store::Project;
 
 use super::infrastructure::{WATCH_SECTION, policy_values};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::ResourcePath;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_planner::record::ClusterRecord;
 
 use super::check::CheckedPlan;
 use super::frontend::{Confirmation, Frontend, Report};

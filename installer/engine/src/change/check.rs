@@ -1,8 +1,8 @@
 //! The second stage of a change: the safety checks.
 
 use castrum_model::names::ResourceKind;
-use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{Action, EnsureStep};
+use castrum_planner::record::StateChange;
 
 use super::intent::Goal;
 use super::prepare::Plan;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
-use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
+use castrum_planner::record::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
 use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
 use castrum_state::store::Project;
 use castrum_state::text::clean;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use castrum_model::names::NodeName;
-use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, StateChange};
 
 use super::saved_plan::SavedPlan;
 use crate::offline_bundle::OfflineBundle;

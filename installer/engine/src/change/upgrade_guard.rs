@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use castrum_planner::health::ClusterHealth;
-use castrum_planner::lock::Attribute;
 use castrum_planner::plan::FailureArea;
+use castrum_planner::record::Attribute;
 
 use super::checked_plan;
 use super::emulation::before_upgrade;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::wire::WatchResponse;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_provider::{Failure, FleetEvent, NodeEndpoint};
 use castrum_state::text::chain;
 use futures_util::future::join_all;

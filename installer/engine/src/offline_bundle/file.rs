@@ -17,7 +17,7 @@ use castrum_artifacts::digest_of;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::Architecture;
-use castrum_planner::lock::{LockedComponent, LockedStack, SoftwarePins};
+use castrum_planner::record::{LockedComponent, LockedStack, SoftwarePins};
 use russh::keys::ssh_key::{LineEnding, SshSig};
 use russh::keys::{Algorithm, HashAlg, PrivateKey, PublicKey};
 use schemars::JsonSchema;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use castrum_artifacts::{ArtifactSpec, Cache};
 use castrum_model::names::ComponentName;
-use castrum_planner::lock::Pins;
+use castrum_planner::record::Pins;
 use castrum_software::{helm, kustomize};
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Events;

@@ -12,7 +12,7 @@ use castrum_model::names::{ClusterId, NodeName, ResourcePath, SiteName};
 use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::resource::{Capabilities, ExistingMachine};
 use castrum_model::settings::suggestion;
-use castrum_planner::lock::declared_hosts;
+use castrum_planner::record::declared_hosts;
 use castrum_provider::conformance::{
     Check, CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig,
 };

@@ -15,7 +15,7 @@ use castrum_config::software::SecretSource;
 use castrum_config::stack::{StackFiles, custom_check_file};
 use castrum_model::diagnostic::quote;
 use castrum_model::names::{ClusterId, NodeName, ReleaseName};
-use castrum_planner::lock::{ClusterRecord, Pins};
+use castrum_planner::record::{ClusterRecord, Pins};
 use castrum_provider::{SecretReader, SecretRef};
 use castrum_software::chart::{AddOn, Chart, Files};
 use castrum_software::sources::Charts;

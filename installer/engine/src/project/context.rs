@@ -12,7 +12,7 @@ use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::names::{ClusterId, NodeName, ReleaseName};
 use castrum_planner::desired::{Desired, renderer, resolve};
-use castrum_planner::lock::{ClusterRecord, Pins};
+use castrum_planner::record::{ClusterRecord, Pins};
 use castrum_provider::SecretReader;
 use castrum_software::chart::AddOn;
 use castrum_software::sops::Plaintexts;

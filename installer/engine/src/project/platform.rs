@@ -10,7 +10,7 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, Digest};
 use castrum_model::os::{Architecture, SUITE};
 use castrum_planner::change::{Change, DeployedVersions, changes};
-use castrum_planner::lock::{
+use castrum_planner::record::{
     AppliedConfig, AppliedConfigs, ClusterRecord, ImageKey, LockedImage, LockedStack, Pins, component_configs,
 };
 

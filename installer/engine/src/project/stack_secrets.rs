@@ -1,7 +1,7 @@
 //! Detects changes of the secrets that a blueprint gives to components.
 
 use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
-use castrum_planner::lock::Pins;
+use castrum_planner::record::Pins;
 use castrum_provider::SecretRef;
 
 use super::context::Context;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use castrum_config::document::{Document, ENV_PREFIX, Variable, VariableInputs, compose};
 use castrum_model::names::Digest;
-use castrum_planner::lock::Pins;
+use castrum_planner::record::Pins;
 use castrum_state::store::{is_stream, read_blueprint};
 use serde_json::Value;
 

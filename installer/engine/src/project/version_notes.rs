@@ -3,7 +3,7 @@
 use castrum_artifacts::ResolvedSource;
 use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
-use castrum_planner::lock::{ClusterRecord, Pins};
+use castrum_planner::record::{ClusterRecord, Pins};
 use jiff::Timestamp;
 
 use super::platform::PlatformSpec;

@@ -12,9 +12,9 @@ use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
-use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::{DecommissionStage, Observed};
 use castrum_planner::plan::{Action, EnsureStep, Step, StepId};
+use castrum_planner::record::{ClusterState, StateChange};
 use castrum_planner::wireguard::master_peers;
 use castrum_provider::{
     Change, Enrollment, EnsureRequest, EnsureResponse, Failure, ObservedResource, Progress, Publication,

@@ -39,10 +39,10 @@ use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::event::EventKind;
 use castrum_planner::history::WaitTracker;
-use castrum_planner::lock::ClusterState;
 use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Action, Plan, PlanFailure, Progress, Step, StepId};
 use castrum_planner::planner::Planner;
+use castrum_planner::record::ClusterState;
 use castrum_provider::{
     Change, Clock, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, ObservedResource, PowerState,
 };

@@ -9,9 +9,9 @@ use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Step;
+use castrum_planner::record::{ClusterState, StateChange};
 use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
 
 use super::{ProjectPort, UserDataByNode};

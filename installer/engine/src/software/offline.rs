@@ -5,7 +5,7 @@ use std::path::Path;
 
 use castrum_config::software::SecretSource;
 use castrum_model::names::ReleaseName;
-use castrum_planner::lock::Pins;
+use castrum_planner::record::Pins;
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 use castrum_software::kubernetes::offline::Rendering;
 use castrum_software::secrets::PLACEHOLDER;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::ReleaseName;
-use castrum_planner::lock::{Pins, SoftwarePins};
+use castrum_planner::record::{Pins, SoftwarePins};
 use castrum_software::chart::recipes_of;
 use castrum_software::recipe::ImageRecipe;
 use castrum_state::events::Events;

@@ -9,7 +9,7 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, ReleaseName, SiteName};
 use castrum_model::os::{Architecture, unrecorded_release};
 use castrum_model::package::LockedPackage;
-use castrum_planner::lock::{
+use castrum_planner::record::{
     FORMAT_VERSION, Header, ImageKey, LockError, LockedChart, LockedComponent, LockedContainerImage,
     LockedImage, LockedSite, LockedStack, Pins, SoftwarePins,
 };

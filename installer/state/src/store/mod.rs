@@ -30,7 +30,7 @@ use castrum_common::atomic;
 use castrum_config::blueprint::StateBackendConfig;
 use castrum_model::names::{ClusterId, ClusterName};
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::LockError;
+use castrum_planner::record::LockError;
 use castrum_provider::Clock as _;
 use ring::rand::{SecureRandom as _, SystemRandom};
 

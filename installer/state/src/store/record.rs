@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use std::{fs, io};
 
 use castrum_common::atomic;
-use castrum_planner::lock::{ClusterRecord, Pins};
+use castrum_planner::record::{ClusterRecord, Pins};
 
 use super::{Project, ProjectError, RemoteState, StateFile, lock_file};
 

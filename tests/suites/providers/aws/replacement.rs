@@ -6,8 +6,8 @@ use castrum_config::stack::ChangeClass;
 use castrum_engine::pin::pin_newest_images;
 use castrum_model::names::ResourceKind;
 use castrum_planner::change::{MachineDiff, update_replacement_marks};
-use castrum_planner::lock::machine_configs;
 use castrum_planner::plan::Progress;
+use castrum_planner::record::machine_configs;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::moto::MotoCluster;
 use serde_json::json;
@@ -90,7 +90,7 @@ async fn changing_instance_type_or_zone_replaces_machines() {
 async fn pinning_a_newer_image_replaces_all_machines() {
     let (emulator, before) = shared_account().await;
     let harness = MotoCluster::new(emulator, small(1)).await;
-    let key: castrum_planner::lock::ImageKey = format!("{}/debian-13", site()).parse().unwrap();
+    let key: castrum_planner::record::ImageKey = format!("{}/debian-13", site()).parse().unwrap();
     harness.project.change(|lock| OLDER_IMAGE.clone_into(&mut lock.pins.images.get_mut(&key).unwrap().id));
     let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);

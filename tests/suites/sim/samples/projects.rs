@@ -2,7 +2,7 @@
 
 use castrum_model::names::NodeName;
 use castrum_model::wire::StateCopy;
-use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, StateChange};
 
 use super::{FIRST_RELEASE, Sample, entries, parse_whole};
 

@@ -16,9 +16,9 @@ use castrum_model::trust::Validity;
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::health::ObservedApi;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
+use castrum_planner::record::ClusterRecord;
 
 use crate::view::changes::Changes;
 use crate::view::{ClusterView, Opts};

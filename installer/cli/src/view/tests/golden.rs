@@ -9,10 +9,10 @@ use castrum_model::names::Timestamp;
 use castrum_model::preflight::{self, PreflightFailure, PreflightReport};
 use castrum_planner::event::EventKind;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{
     Action, FailureArea, FailureReason, Plan, PlanFailure, Progress, Step, StepReason,
 };
+use castrum_planner::record::StateChange;
 use clap::ValueEnum as _;
 use insta::assert_snapshot;
 

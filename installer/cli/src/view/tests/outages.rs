@@ -10,8 +10,8 @@ use castrum_model::names::{Digest, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::{CertificateUse, NodeStatus, Phase, UNIT_CHECK};
 use castrum_planner::health::{KubernetesNode, ObservedApi};
-use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_planner::plan::{Blocked, Subject, WaitReason};
+use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_planner::software::{ObservedRelease, ReleaseInfo, WorkloadFault, WorkloadId};
 use insta::assert_snapshot;
 

@@ -10,7 +10,7 @@ use castrum_config::stack::release_of;
 use castrum_config::url::is_download_url;
 use castrum_model::names::Digest;
 use castrum_model::package::LockedPackage;
-use castrum_planner::lock::Pins;
+use castrum_planner::record::Pins;
 
 use crate::access::environment::{Environment, cache};
 use crate::error::Error;

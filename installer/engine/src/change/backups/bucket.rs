@@ -5,7 +5,7 @@ use std::time::Duration;
 use castrum_config::blueprint::Blueprint;
 use castrum_model::keys::RotationStage;
 use castrum_planner::diff::{Fields, fields};
-use castrum_planner::lock::ClusterState;
+use castrum_planner::record::ClusterState;
 use castrum_state::keyring::KeyringFile;
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use castrum_model::volumes::ClaimName;
 use castrum_planner::change::to_back_up;
 use castrum_planner::claim_backups::PlannedBackup;
 use castrum_planner::data_loss::DataLossPlan;
-use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access;
 

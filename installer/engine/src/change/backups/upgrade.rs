@@ -1,7 +1,7 @@
 //! The upgrade from version 0.1.0, whose backups this version cannot read.
 
 use castrum_model::backup::{Backup, BackupReason};
-use castrum_planner::lock::{ClusterState, StateChange};
+use castrum_planner::record::{ClusterState, StateChange};
 
 use super::bucket::{SECTION, section_values};
 use crate::backup::{BackupRunner, Selection, components_with_backups};

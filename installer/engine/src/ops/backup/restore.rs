@@ -24,7 +24,7 @@ use castrum_model::volumes::ClaimName;
 use castrum_planner::backup::{
     RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
-use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
+use castrum_planner::record::{ClusterRecord, PendingRestore, StateChange};
 use castrum_state::store::random_bytes;
 use castrum_state::text::utc;
 use futures_util::TryStreamExt as _;

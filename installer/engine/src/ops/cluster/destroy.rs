@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use castrum_model::names::ResourceKind;
 use castrum_planner::desired::machine_warnings;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_planner::record::ClusterRecord;
 use castrum_state::text::clean;
 use itertools::Itertools;
 use tokio::time::timeout;

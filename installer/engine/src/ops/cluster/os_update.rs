@@ -1,6 +1,6 @@
 //! OS updates: numbers the update in the state, and rolls that number out like any other change.
 
-use castrum_planner::lock::StateChange;
+use castrum_planner::record::StateChange;
 
 use crate::change::converge;
 use crate::change::execute::ApplyResult;

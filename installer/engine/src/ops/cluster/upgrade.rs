@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::without_patch;
 use castrum_model::names::{ComponentName, NodeName, ReleaseName};
-use castrum_planner::lock::{
+use castrum_planner::record::{
     AppliedConfig, ClusterRecord, ImageKey, LockedChart, LockedComponent, PinRollbackError, Pins,
     SoftwarePins, roll_back_pins, upgrade_pins,
 };

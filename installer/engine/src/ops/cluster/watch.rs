@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_kube_api::backups::BackupProblem;
 use castrum_model::names::Timestamp;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{ClusterRecord, RepairStep};
+use castrum_planner::record::{ClusterRecord, RepairStep};
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 use itertools::Itertools;
 

@@ -6,7 +6,7 @@ use castrum_config::stack::{Stack, release_of};
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::{BUILDABLE, SUITE};
 use castrum_model::package::LockedPackage;
-use castrum_planner::lock::{LockedComponent, Pins};
+use castrum_planner::record::{LockedComponent, Pins};
 use itertools::Itertools as _;
 use purl::GenericPurlBuilder;
 use serde::Serialize;

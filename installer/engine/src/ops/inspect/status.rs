@@ -10,10 +10,10 @@ use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::history::{WaitTracker, failures_from_journal};
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
+use castrum_planner::record::ClusterRecord;
 use castrum_planner::wireguard::paths;
 use tokio::time::{Instant, sleep};
 

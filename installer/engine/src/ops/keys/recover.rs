@@ -13,8 +13,8 @@ use std::sync::Arc;
 use castrum_model::names::{Digest, ResourcePath, Role};
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_planner::record::ClusterRecord;
 use castrum_planner::recover::{
     Confidence, Finding, OldCaNodes, ProbeResult, ProbeResults, assess, forecast_recover, is_refused,
     old_ca_nodes,

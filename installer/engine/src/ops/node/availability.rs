@@ -2,7 +2,7 @@
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, StateChange};
 
 use crate::access::environment::run_fleet;
 use crate::access::preview::{Preview, preview};

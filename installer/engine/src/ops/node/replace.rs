@@ -4,7 +4,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::change::matches_desired_spec;
-use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange, declared_nodes};
+use castrum_planner::record::{ClusterRecord, NodeLifecycle, StateChange, declared_nodes};
 
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};

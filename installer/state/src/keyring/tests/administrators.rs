@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 
 use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::keys::RotationStage;
-use castrum_planner::lock::Pins;
+use castrum_planner::record::Pins;
 use castrum_provider::{SecretReader, SecretRef};
 
 use super::stock_age::documented_commands;

@@ -12,7 +12,7 @@ use castrum_backup::Listing;
 use castrum_kube_api::backups::RestoreItem;
 use castrum_model::backup::{Backup, BackupSubject};
 use castrum_model::names::{NodeName, SiteName, Timestamp};
-use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
 use castrum_state::text::clean;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use castrum_model::backup::BackupReason;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 
 use crate::access::within;
 use crate::backup::{BackupRunner, Selection, defect_warning, has_controller, refuse_during_restore};

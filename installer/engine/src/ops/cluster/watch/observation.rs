@@ -4,8 +4,8 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::watch::WatchPolicy;
 use castrum_planner::data_loss::{ObservedVolume, lost_with_resources};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{ClusterRecord, DownNode, NodeLifecycle};
 use castrum_planner::plan::Action;
+use castrum_planner::record::{ClusterRecord, DownNode, NodeLifecycle};
 use castrum_planner::software::SoftwarePlan;
 use itertools::Itertools as _;
 

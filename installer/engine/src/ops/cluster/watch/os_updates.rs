@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::{OsUpdateLog, StateChange};
+use castrum_planner::record::{OsUpdateLog, StateChange};
 use castrum_state::text::clean;
 use castrum_transport::Limits;
 use futures_util::future::try_join_all;

@@ -9,8 +9,8 @@ use castrum_model::resource::MachineSpec;
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_planner::data_loss::{Data, DataLossPlan};
 use castrum_planner::health::{ClusterHealth, RootCause};
-use castrum_planner::lock::{RepairLog, RepairStep, ScalingLog};
 use castrum_planner::plan::{Action, Step};
+use castrum_planner::record::{RepairLog, RepairStep, ScalingLog};
 use castrum_state::text::{clean, utc};
 
 use super::WatchAlert;

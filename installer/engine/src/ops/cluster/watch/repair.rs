@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_planner::lock::{ClusterState, RepairLog, StateChange};
 use castrum_planner::plan::Action;
+use castrum_planner::record::{ClusterState, RepairLog, StateChange};
 use castrum_provider::{FailureClass, PowerState};
 use itertools::Itertools as _;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::package::LockedPackage;
 
-use crate::lock::{LockedComponent, Pins};
+use crate::record::{LockedComponent, Pins};
 
 /// Why the pins cannot be rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

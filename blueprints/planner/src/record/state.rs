@@ -442,7 +442,7 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lock::ClusterRecord;
+    use crate::record::ClusterRecord;
 
     fn node() -> NodeName {
         "agents-1".parse().unwrap()
