@@ -1,4 +1,4 @@
-//! Hints for the terms that users know from other tools, or from earlier versions of Castrum. `hints.yaml` has the table.
+//! Hints for the terms that users know from other tools. `hints.yaml` has the table.
 
 use std::sync::LazyLock;
 

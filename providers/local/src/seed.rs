@@ -24,7 +24,7 @@ pub(crate) fn write(upper: &Path, host: &str, details: &MachineDetails, user_dat
     if let Some(gateway) = details.gateway {
         write_file(&upper.join("etc/resolv.conf"), format!("nameserver {gateway}\n"), 0o644)?;
     }
-    write_file(&upper.join(HOSTS), hosts(host, details), 0o644).map(drop)
+    write_file(&upper.join(HOSTS), hosts(host, details), 0o644)
 }
 
 /// An `/etc/hosts` that maps the node's name to its address. Cloud-init may extend or replace it.
