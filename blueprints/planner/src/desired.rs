@@ -33,12 +33,12 @@ use castrum_model::settings::Settings;
 use itertools::Itertools;
 
 use crate::observed::{DecommissionStage, Heartbeat, Observed};
+use crate::record::network::{has_clear_traffic, host_addresses, is_api_open, is_wireguard_active};
 use crate::record::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
     machine_role, node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::requirements::for_kind;
-use crate::{firewall, wireguard};
 use infrastructure::{AGENT, Infrastructure};
 
 pub(crate) use infrastructure::image_name;
@@ -465,7 +465,7 @@ pub fn resolve(
         capabilities.iter().filter(|(_, provider)| provider.kinds.contains(&ResourceKind::Firewall));
     let exceptions = FirewallExceptions {
         guarded_sites: guarded.map(|(site, _)| site.clone()).collect(),
-        is_api_open: firewall::is_api_open(blueprint, stack, &record.state),
+        is_api_open: is_api_open(blueprint, stack, &record.state),
     };
     let renderer = Arc::new(renderer(blueprint, stack, record)?.with_firewall_exceptions(exceptions));
 
@@ -545,7 +545,7 @@ pub fn resolve(
         only: None,
         ingress_address: stack.kubernetes().and_then(|stack| stack.ingress_address(&blueprint.stack)),
         undeclared_hosts: undeclared.collect(),
-        host_addresses: Arc::new(firewall::host_addresses(pins)),
+        host_addresses: Arc::new(host_addresses(pins)),
         site_moves: Arc::new(SiteMoves::new(blueprint, stack, pins, capabilities)?),
         warnings: Arc::new(machine_warnings(capabilities)),
         workload_data: Arc::new(WorkloadData::new(blueprint, stack)),
@@ -619,11 +619,11 @@ fn check_architectures(blueprint: &Blueprint, state: &ClusterState) -> Result<()
 }
 
 fn check_wireguard(blueprint: &Blueprint, stack: &Stack, record: &ClusterRecord) -> Result<(), ResolveError> {
-    if !stack.has_wireguard() && wireguard::is_active(&record.state) {
+    if !stack.has_wireguard() && is_wireguard_active(&record.state) {
         return Err(ResolveError::WireGuardRemoved);
     }
 
-    let is_switching = stack.has_wireguard() && wireguard::has_clear_traffic(&record.state);
+    let is_switching = stack.has_wireguard() && has_clear_traffic(&record.state);
     match record.pins.departing_groups(blueprint).next() {
         Some((site, ..)) if is_switching => Err(ResolveError::SwitchDuringMove { site: site.clone() }),
         _ => Ok(()),

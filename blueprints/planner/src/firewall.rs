@@ -1,11 +1,10 @@
 //! Decides which machines the firewalls on the nodes admit.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::firewall::{COMPONENT, Peers, admin_ranges};
-use castrum_config::stack::{KubernetesComponent, KubernetesStack, Stack};
+use castrum_config::firewall::{Peers, admin_ranges};
+use castrum_config::stack::{KubernetesStack, Stack};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::{IpNet, Ipv4Net};
 use castrum_model::settings::Settings;
@@ -13,19 +12,8 @@ use itertools::Itertools;
 
 use crate::desired::Desired;
 use crate::observed::Observed;
-use crate::record::{ClusterRecord, ClusterState, Pins};
-
-/// Whether any address may reach the API. A cluster that ran without the firewall keeps that until its masters' site has `admin`.
-pub fn is_api_open(blueprint: &Blueprint, stack: &Stack, state: &ClusterState) -> bool {
-    let applied = state.applied_components();
-    let gains_firewall = applied.contains_key(KubernetesComponent::KubeApiserver.as_str())
-        && !applied.contains_key(COMPONENT)
-        && stack.components.contains_key(COMPONENT);
-
-    let mut masters = blueprint.groups.values().filter(|group| group.role == Role::Master);
-    let has_admin = masters.any(|group| blueprint.sites[&group.site].settings.contains_key("admin"));
-    (gains_firewall || state.is_api_open()) && !has_admin
-}
+use crate::record::ClusterRecord;
+use crate::record::network::is_api_open;
 
 /// One line for each source that could reach the API at the last `apply`, and that the blueprint no longer admits.
 pub fn revoked_admin_access(blueprint: &Blueprint, stack: &Stack, record: &ClusterRecord) -> Vec<String> {
@@ -48,19 +36,6 @@ pub fn revoked_admin_access(blueprint: &Blueprint, stack: &Stack, record: &Clust
         }
     }
     lines
-}
-
-/// The recorded node address of each SSH host.
-pub(crate) fn host_addresses(pins: &Pins) -> BTreeMap<ResourcePath, IpAddr> {
-    let mut addresses = BTreeMap::new();
-    for (name, site) in &pins.sites {
-        for (node, host) in &site.hosts {
-            let declared = host.ssh().and_then(|host| host.private_address);
-            let address = declared.or_else(|| site.node_addresses.get(node).copied());
-            addresses.extend(address.map(|address| (ResourcePath::machine(name, node), address)));
-        }
-    }
-    addresses
 }
 
 /// Every machine, from when it has an address until it is deleted. A host that the CLI cannot reach stays admitted.
@@ -106,6 +81,7 @@ fn ranges(addresses: &[IpAddr]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use castrum_config::firewall::COMPONENT;
     use std::collections::BTreeSet;
 
     use castrum_config::{check, document, stacks};

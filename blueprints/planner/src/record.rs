@@ -5,12 +5,15 @@
 
 mod applied_config;
 mod applied_machines;
+mod components;
 mod hosts;
 mod lifecycle;
 mod moves;
+pub mod network;
 mod os_updates;
 mod pins;
 mod scaling;
+mod site_changes;
 mod sites;
 mod software;
 mod state;
@@ -29,15 +32,15 @@ pub use applied_config::{
 };
 pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
 pub(crate) use applied_machines::{group_zones, inherited_settings, machine_role};
+pub use components::LockedComponent;
 pub use hosts::{declared_hosts, declared_nodes, existing_machines, inventory, undeclared_hosts};
 pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;
-pub use moves::MovedGroup;
 pub(crate) use moves::ordinal_offset;
 pub use os_updates::OsUpdateLog;
-pub use pins::{ImageKey, LockedComponent, LockedImage, LockedStack, Pins};
+pub use pins::{ImageKey, LockedImage, LockedStack, Pins};
 pub use scaling::{JoiningNode, LeavingNode, ScalingLog};
-pub use sites::LockedSite;
+pub use sites::{LockedSite, MovedGroup};
 pub use software::{LockedChart, LockedContainerImage, SoftwarePins};
 pub use state::{ClusterState, PendingRebuild, PendingRestore, StateChange};
 pub use unattended::{DownNode, LastApply, RepairLog, RepairStep};

@@ -21,19 +21,7 @@ use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
 use crate::observed::Observed;
 use crate::plan::{Action, FailureArea, FailureReason, StepReason, Subject, WaitReason};
-use crate::record::ClusterState;
-
-/// Whether nodes may exchange traffic outside the tunnel, because the cluster was installed without it.
-pub fn has_clear_traffic(state: &ClusterState) -> bool {
-    let mut applied = state.applied_components().get("pod-network").into_iter().flatten();
-    let has_vxlan = applied.any(|config| config.settings.get("backend").is_some_and(|name| name == "vxlan"));
-    state.wireguard().map_or(has_vxlan, |list| !list.is_active)
-}
-
-/// Whether the nodes send their traffic through the tunnel.
-pub fn is_active(state: &ClusterState) -> bool {
-    state.wireguard().is_some_and(|list| list.is_active)
-}
+use crate::record::network::{has_clear_traffic, is_wireguard_active};
 
 /// Lines for the plan, on what the switch interrupts and on the ports that several sites open.
 pub fn plan_notes(desired: &Desired) -> Vec<String> {
@@ -116,7 +104,7 @@ pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>, updates:
 /// Whether new nodes must wait for the switch, because they may have no other path to the masters. The switch in turn waits for
 /// departing machines, which may need the new nodes first.
 pub(crate) fn holds_new_nodes(desired: &Desired, observed: &Observed) -> bool {
-    !is_active(&desired.state) && !has_departing_machines(desired, observed)
+    !is_wireguard_active(&desired.state) && !has_departing_machines(desired, observed)
 }
 
 /// A machine that is no longer declared gets no manifest, so it cannot start the tunnel.

@@ -7,20 +7,9 @@ use std::collections::BTreeMap;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{GroupName, Role, SiteName};
-use serde::{Deserialize, Serialize};
 
+use super::sites::MovedGroup;
 use super::{ClusterRecord, LockedSite, Pins, highest_ordinal};
-
-/// The nodes that a moved group has in one site. Listed hosts have their own ordinals.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct MovedGroup {
-    pub role: Role,
-    /// The first node's ordinal is one higher.
-    pub offset: u32,
-    /// The number of nodes when the group left the site; 0 until then.
-    pub count: u32,
-}
 
 /// The number that precedes the first ordinal of `group` in `site`.
 pub(crate) fn ordinal_offset(

@@ -111,7 +111,7 @@ pub enum StateChange {
     EndRebuild,
     /// Records the epoch of a restored cluster, unless the current one is higher.
     RaiseBackupEpoch(u64),
-    /// Records the result of [`crate::firewall::is_api_open`].
+    /// Records the result of [`super::network::is_api_open`].
     SetApiOpen(bool),
     /// Records the WireGuard peers, unless another run has recorded a later list. A list without nodes ends a switch that had not
     /// taken effect.

@@ -31,7 +31,7 @@ use components::{await_health, enabled_components};
 use manifests::{NodeFields, RenderCache, RenderedNode, context};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
 use repair::{Outage, replaces_expired_certificates};
-use schedule::schedule_updates;
+use schedule::round::schedule_updates;
 use upgrade_order::UpgradeOrder;
 
 pub(crate) fn plan<'a>(

@@ -9,12 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{GroupName, NodeName, Role, Timestamp};
 
 use super::decommission::{self, NewNodes};
 use super::schedule::agents::schedule_replacements;
-use super::schedule::{ScheduleContext, ScheduleHold};
+use super::schedule::{ScheduleContext, ScheduleHold, is_replacement_stalled};
 use crate::cluster::members;
 use crate::cluster::nodes::{NodeState, NodeStates, NodeUpdates};
 use crate::desired::{Desired, DesiredNode};
@@ -22,7 +21,7 @@ use crate::draft::{Draft, Wait};
 use crate::infra::removal::{await_member_removal, remove};
 use crate::infra::resources::{replacement_blocker, unobserved_reason};
 use crate::observed::Observed;
-use crate::plan::{FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
+use crate::plan::{FailureArea, FailureReason, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
 
 const MARKED: &str = "its machine is marked for replacement";
@@ -131,16 +130,6 @@ pub(super) fn is_removed_master(desired: &Desired, name: &NodeName, node_state: 
     node_state.node.role == Role::Master
         && desired.is_replaced(&node_state.node.machine)
         && members::is_non_member(desired, name)
-}
-
-/// Whether the node's decommissioning or deletion has failed permanently, so that its new machine cannot come
-/// in this run.
-pub(super) fn is_replacement_stalled(draft: &Draft<'_>, name: &NodeName) -> bool {
-    let remove = StepId::Remove { path: draft.desired.nodes[name].machine.clone() };
-    let decommission_steps = [DecommissionStep::Cordon, DecommissionStep::Drain, DecommissionStep::Force]
-        .map(|stage| StepId::Decommission { node: name.clone(), stage });
-    draft.has_failed_permanently(&remove)
-        || decommission_steps.iter().any(|id| draft.has_failed_permanently(id))
 }
 
 fn await_turn(draft: &mut Draft<'_>, name: &NodeName, hold: &ScheduleHold, can_progress: bool) {

@@ -6,22 +6,22 @@
 
 pub(super) mod agents;
 pub(super) mod masters;
+pub(super) mod round;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::availability::DecommissionStep;
 use castrum_model::manifest::Batch;
-use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::status::FailureOnset;
 
-use super::replacement::is_replacement_stalled;
 use crate::cluster::known_failures::has_failure;
 use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdate, NodeUpdates, describe_health};
 use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::infra::resources::unobserved_reason;
-use crate::plan::{NodeList, WaitReason};
+use crate::plan::{NodeList, StepId, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
-use agents::batches::BatchRollback;
 
 /// Why the schedule does not change a node in this round.
 #[derive(Debug, Clone)]
@@ -59,23 +59,6 @@ pub(crate) struct Schedule<'a> {
     pub(crate) batch: Option<Batch>,
     /// The nodes that must roll back with their batch.
     pub(crate) batch_rollbacks: BTreeMap<&'a NodeName, BatchRollback<'a>>,
-}
-
-/// Decides for each node with a pending update or rollback whether it may proceed.
-pub(super) fn schedule_updates<'n, 'a: 'n>(
-    draft: &Draft<'a>,
-    node_states: &'n NodeStates<'n>,
-    progress: &'n ProgressAnalysis<'n>,
-    updates: &'n NodeUpdates<'n>,
-    members_change: bool,
-) -> Schedule<'n> {
-    if !updates.values().any(|update| update.is_due() || update.failed.is_some()) {
-        return Schedule::default();
-    }
-    let mut holds = BTreeMap::new();
-    let context = ScheduleContext::new(draft, node_states, progress, updates);
-    masters::schedule(&context, members_change, &mut holds);
-    agents::schedule(&context, holds)
 }
 
 /// The nodes whose machine is being decommissioned for replacement or is already gone. Their last heartbeat
@@ -221,4 +204,22 @@ impl<'a> ScheduleContext<'a> {
     fn any_can_progress<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeName>) -> bool {
         nodes.into_iter().any(|node| !self.progress.is_stuck(node))
     }
+}
+
+/// Whether the node's decommissioning or deletion has failed permanently, so that its new machine cannot come
+/// in this run.
+pub(super) fn is_replacement_stalled(draft: &Draft<'_>, name: &NodeName) -> bool {
+    let remove = StepId::Remove { path: draft.desired.nodes[name].machine.clone() };
+    let decommission_steps = [DecommissionStep::Cordon, DecommissionStep::Drain, DecommissionStep::Force]
+        .map(|stage| StepId::Decommission { node: name.clone(), stage });
+    draft.has_failed_permanently(&remove)
+        || decommission_steps.iter().any(|id| draft.has_failed_permanently(id))
+}
+
+/// An instruction for a node to roll back with its batch.
+pub(crate) struct BatchRollback<'a> {
+    /// The node in the batch on which the change failed.
+    pub(crate) cause: &'a NodeName,
+    /// The component digests to roll back to.
+    pub(crate) to: &'a BTreeMap<ComponentName, Digest>,
 }

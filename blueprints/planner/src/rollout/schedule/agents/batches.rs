@@ -5,21 +5,13 @@
 use std::collections::BTreeMap;
 
 use castrum_model::manifest::Batch;
-use castrum_model::names::{ComponentName, Digest, NodeName, Role};
+use castrum_model::names::{NodeName, Role};
 use castrum_model::status::{RollbackTarget, RolledBack};
 
 use super::AgentScheduler;
 use crate::cluster::known_failures::has_no_new_failure;
 use crate::cluster::nodes::{NodeUpdate, is_ready, next_generation};
-use crate::rollout::schedule::{Holds, ScheduleContext};
-
-/// An instruction for a node to roll back with its batch.
-pub(crate) struct BatchRollback<'a> {
-    /// The node in the batch on which the change failed.
-    pub(crate) cause: &'a NodeName,
-    /// The component digests to roll back to.
-    pub(crate) to: &'a BTreeMap<ComponentName, Digest>,
-}
+use crate::rollout::schedule::{BatchRollback, Holds, ScheduleContext};
 
 impl<'a> AgentScheduler<'_, 'a> {
     /// The rollback batch for these nodes, named after the first node and its next generation. `None` for an
