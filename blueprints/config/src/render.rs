@@ -9,6 +9,8 @@
 pub(crate) mod classes;
 mod credentials;
 mod helpers;
+pub(crate) mod identity;
+mod node;
 mod scripts;
 mod variables;
 mod version;
@@ -25,7 +27,6 @@ use castrum_model::manifest::{
 use castrum_model::membership::{MemberChange, MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::os::Architecture;
-use castrum_model::resource::{CloudInstance, Disk};
 use castrum_model::secrets::ProvidedSecret;
 use castrum_model::wireguard;
 use handlebars::{Context, Handlebars, RenderErrorReason};
@@ -39,6 +40,7 @@ use crate::stack::{
     CheckTemplate, Component, PortScope, SharedSecret, Stack, StackFiles, Variables, only_prints_identity,
 };
 use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
+pub use node::NodeContext;
 
 /// An address that is reserved for documentation (RFC 5737).
 const SAMPLE_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
@@ -55,30 +57,6 @@ pub enum RenderError {
         location: String,
         message: String,
     },
-}
-
-/// The template variables for one node.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NodeContext<'a> {
-    pub name: &'a NodeName,
-    pub role: Role,
-    pub architecture: Architecture,
-    /// The node's address inside the cluster.
-    pub address: IpAddr,
-    pub group: &'a str,
-    pub site: &'a str,
-    pub zone: Option<&'a str>,
-    pub labels: &'a BTreeMap<String, String>,
-    pub taints: &'a [String],
-    pub schedulable: bool,
-    /// Whether the node accepts outside traffic.
-    pub ingress: bool,
-    pub disks: &'a [Disk],
-    pub instance: Option<&'a CloudInstance>,
-    /// Whether the node is behind a load balancer of its provider.
-    pub is_load_balanced: bool,
-    /// The number of the node's last OS update. No template reads it.
-    pub os_update: Option<u32>,
 }
 
 /// The template variables for the cluster. The list of all nodes is built on demand, because most templates
@@ -885,6 +863,7 @@ mod tests {
     use super::*;
     use crate::check::check;
     use crate::document::read;
+    use castrum_model::resource::CloudInstance;
 
     fn blueprint() -> Blueprint {
         let document = read("sim.yaml", include_bytes!("../../examples/sim.yaml"));

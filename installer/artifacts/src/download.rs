@@ -13,7 +13,6 @@ use backon::Retryable as _;
 use castrum_download::{Client, Error, IDLE_TIMEOUT};
 use reqwest::{StatusCode, Url};
 
-use super::fetch::file_name;
 use super::{ArtifactError, Result};
 
 /// The pauses between the attempts at one download.
@@ -90,6 +89,11 @@ fn netrc_login(text: &str, host: &str) -> Option<(String, String)> {
     let (pairs, _) = entries.find(|entry| entry.first() == Some(&host))?[1..].as_chunks::<2>();
     let value = |key: &str| pairs.iter().find(|[name, _]| *name == key).map(|[_, value]| (*value).to_owned());
     value("login").zip(value("password"))
+}
+
+/// The last path segment of the URL, used as the archive's display name.
+pub(crate) fn file_name(url: &str) -> &str {
+    url.rsplit('/').next().unwrap_or(url)
 }
 
 #[cfg(test)]

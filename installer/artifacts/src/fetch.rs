@@ -10,6 +10,7 @@ use castrum_model::package::LockedPackage;
 use tokio::time::{self, MissedTickBehavior};
 
 use super::download::Downloader;
+use super::download::file_name;
 use super::{Archive, ArtifactError, Cache, Listener, Progress, Result, Stage};
 use crate::mirror::{Locked, Specs};
 
@@ -61,11 +62,6 @@ pub(crate) async fn fetch_file(
     let size = verify_and_store(cache, to, name, sha256).await?;
     listener(progress(name, size, size));
     Ok(())
-}
-
-/// The last path segment of the URL, used as the archive's display name.
-pub(crate) fn file_name(url: &str) -> &str {
-    url.rsplit('/').next().unwrap_or(url)
 }
 
 fn progress(artifact: &str, done: u64, total: u64) -> Progress {

@@ -9,7 +9,8 @@ use tokio::sync::Mutex;
 
 use super::cache::persist_program;
 use super::download::Downloader;
-use super::fetch::{fetch_archive, file_name};
+use super::download::file_name;
+use super::fetch::fetch_archive;
 use super::spec::conda_url;
 use super::tree::{Filter, Node, Tree};
 use super::{Archive, ArtifactError, Cache, Result, unpack};

@@ -9,7 +9,7 @@ use castrum_model::package::LockedPackage;
 use serde::Serialize;
 
 use super::download::Downloader;
-use super::fetch::file_name;
+use super::download::file_name;
 use super::{Archive, ArtifactError, Cache, Result};
 
 /// The environment variable with the URL of a mirror that has a directory for each project.

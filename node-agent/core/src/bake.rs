@@ -22,11 +22,12 @@
 use std::collections::BTreeMap;
 
 use castrum_model::manifest::{BakePolicy, ComponentManifest, Manifest};
-use castrum_model::names::{ComponentName, Digest, Timestamp};
+use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::{Phase, RollbackReason};
 
 use super::decide::{Decision, awaits_drain};
 use super::facts::{Action, NodeFacts, UnitFacts};
+use crate::changes::changed_components;
 
 /// A baking change fails early once a process start has been tried this often and the last try failed.
 const MAX_START_ATTEMPTS: u32 = 3;
@@ -71,14 +72,6 @@ pub enum BakeOutcome {
     Failed(RollbackReason),
     /// The change failed but cannot be rolled back, so the node keeps it and stops baking.
     FailedIrreversibly(RollbackReason),
-}
-
-/// The components that are in both manifests and differ, with their digests in `next`.
-pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<ComponentName, Digest> {
-    let changed = next.components.iter().filter(|component| {
-        before.component(&component.name).is_some_and(|previous| previous.digest != component.digest)
-    });
-    changed.map(|component| (component.name.clone(), component.digest.clone())).collect()
 }
 
 /// Whether a node that was healthy with `before` should bake `next`: a component changes, and the change is

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::status::RollbackTarget;
 
-use super::bake::changed_components;
+use crate::changes::changed_components;
 
 /// The target of a batch rollback from `next` to `pre_batch`; `None` if `next` is not part of a batch, or if
 /// the two manifests have different components or credentials.

@@ -21,6 +21,7 @@ use super::facts::{
     Action, ComponentFacts, NodeFacts, UnitState, backoff, config_name, desired_release, is_release_of,
     release_name, store_name, units_digest,
 };
+use crate::facts::is_running_current;
 
 pub use drain::awaits_drain;
 
@@ -492,13 +493,6 @@ pub fn preflight_blocks_install(manifest: &Manifest, facts: &NodeFacts) -> bool 
     let report = facts.preflight.as_ref().filter(|report| report.requirements_digest == preflight.digest);
     facts.components.is_empty()
         && report.is_none_or(|report| report.errors_excluding(&manifest.failed_peers).next().is_some())
-}
-
-/// Whether the component's process is running with the inputs from the manifest.
-pub fn is_running_current(component: &ComponentManifest, state: &ComponentFacts) -> bool {
-    component.unit.is_some()
-        && state.unit.state == UnitState::Active
-        && state.unit.started_with.as_ref() == Some(&component.process_digest())
 }
 
 /// A note on how often systemd has restarted the process, or the argument `never_restarted` if never.

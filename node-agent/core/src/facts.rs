@@ -11,7 +11,6 @@ use castrum_model::preflight::{PREFLIGHT_RETRY_MS, PreflightReport};
 use castrum_model::status::CheckResult;
 use serde::{Deserialize, Serialize};
 
-use crate::decide::is_running_current;
 use crate::hooks::PendingHooks;
 
 /// The observed state of a node, as input for a decision.
@@ -399,6 +398,13 @@ pub(crate) fn is_release_of(manifest: &Manifest, release: &str) -> bool {
 pub fn units_digest(manifest: &Manifest) -> Digest {
     let units: Vec<_> = manifest.components.iter().map(|c| (&c.name, c.unit_digest())).collect();
     Digest::of_json(&units)
+}
+
+/// Whether the component's process is running with the inputs from the manifest.
+pub fn is_running_current(component: &ComponentManifest, state: &ComponentFacts) -> bool {
+    component.unit.is_some()
+        && state.unit.state == UnitState::Active
+        && state.unit.started_with.as_ref() == Some(&component.process_digest())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::ComponentName;
 use serde::{Deserialize, Serialize};
 
-use crate::bake::changed_components;
+use crate::changes::changed_components;
 
 const UPDATE: &str = "update";
 const ROLLBACK: &str = "rollback";

@@ -20,6 +20,7 @@
 
 mod bake;
 mod batch_rollback;
+mod changes;
 mod crash_loop;
 mod decide;
 mod effects;

@@ -10,7 +10,8 @@ use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::status::{CheckResult, Phase, Verdict};
 
 use super::*;
-use crate::bake::{Bake, changed_components, should_bake};
+use crate::bake::{Bake, should_bake};
+use crate::changes::changed_components;
 use crate::tests::model::apply;
 
 const NOW: Timestamp = Timestamp(1_000_000);

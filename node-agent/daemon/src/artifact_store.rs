@@ -30,8 +30,6 @@ pub use fetch::FetchError;
 pub(crate) use writer::BlobWriter;
 
 const MAX_CONCURRENT_FETCHES: usize = 4;
-/// How long an agent keeps a downloaded bundle for other nodes.
-pub(crate) const FORWARDING_TIME: Duration = Duration::from_mins(1);
 
 /// Why an operation on the artifact store failed.
 #[derive(Debug, thiserror::Error)]

@@ -33,11 +33,11 @@ use tracing::{error, field, info, warn};
 
 use crate::actions::ActionExecutor;
 use crate::actions::facts::probe;
-use crate::artifact_store::FORWARDING_TIME;
 use crate::checks::{CheckHistory, CheckRunner, CheckUpdate, Invocations, ScheduledCheck};
 use crate::clock::{monotonic, wall_clock};
 use crate::error::chain;
 use crate::host::files::FileError;
+use crate::relay::FORWARDING_TIME;
 use crate::self_update::trial::SelfUpdateState;
 use crate::state_file::{StateFile, StateFileError};
 use crate::sync::lock;

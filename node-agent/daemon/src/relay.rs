@@ -279,3 +279,6 @@ impl State {
         Ok(Bytes::from(out))
     }
 }
+
+/// How long an agent keeps a downloaded bundle for other nodes.
+pub(crate) const FORWARDING_TIME: Duration = Duration::from_mins(1);

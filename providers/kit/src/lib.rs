@@ -31,6 +31,7 @@ mod billing;
 mod cloud;
 mod provider;
 mod site;
+mod validation;
 
 pub use cloud::{Cloud, KindListing, PowerAction, Resources};
 pub use provider::run;

@@ -20,7 +20,7 @@ use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 use crate::cloud::{Cloud, PowerAction};
 use crate::site::Site;
 use crate::wait::Backoff;
-use crate::{billing, preflight, settings};
+use crate::{billing, preflight, validation};
 
 /// The most console lines that a provider reports.
 const CONSOLE_LINES: usize = 1000;
@@ -35,7 +35,7 @@ pub fn run<C: Cloud>() -> ExitCode {
     let metadata = ProviderMetadata {
         name: C::NAME,
         version: env!("CARGO_PKG_VERSION"),
-        validate: settings::validate::<C>,
+        validate: validation::validate::<C>,
     };
     castrum_provider::run(
         metadata,

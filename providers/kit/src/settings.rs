@@ -5,15 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::Role;
 use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::resource::{INSTANCE_TYPE, MachineSettings};
-use castrum_model::settings::{SettingProblem, check_prefix};
-use castrum_provider::settings::{parse, schema};
-use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
+use castrum_provider::SettingsSchema;
+use castrum_provider::settings::schema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
-
-use crate::cloud::Cloud;
-use crate::quotas;
 
 /// The settings of a cloud site.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -47,7 +43,7 @@ pub struct CloudSettings {
     /// Whether machines and load balancers have only private addresses. Castrum then needs a route to the network, or
     /// the site's `bastion`.
     pub private: bool,
-    /// The account's quotas, by [`PublishedQuota::setting`](quotas::PublishedQuota::setting).
+    /// The account's quotas, by [`PublishedQuota::setting`](crate::quotas::PublishedQuota::setting).
     #[schemars(skip)]
     pub quotas: BTreeMap<String, usize>,
     /// The region.
@@ -135,7 +131,7 @@ impl CloudSettings {
     }
 }
 
-fn admin_range(text: &str) -> Result<Ipv4Net, String> {
+pub(crate) fn admin_range(text: &str) -> Result<Ipv4Net, String> {
     let range = parse_cidr(text).map(|range| range.trunc());
     range.ok_or_else(|| format!("`{text}` in `admin` is not a valid IPv4 address range"))
 }
@@ -147,59 +143,7 @@ fn admin_ranges<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Ipv4Ne
     ranges.map(Vec::from_iter).map_err(serde::de::Error::custom)
 }
 
-/// Returns the schemas of the site and group settings, and the problems that they cannot express.
-pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
-    let mut settings = request.settings.clone();
-    let admin = settings.remove("admin").unwrap_or_default();
-    let admin = admin.as_array().into_iter().flatten().filter_map(Value::as_str);
-    let hint = "list the address ranges from which you run Castrum, as in `admin: [203.0.113.7/32]`";
-    let mut problems: Vec<_> = admin
-        .filter_map(|text| admin_range(text).err())
-        .map(|text| SettingProblem::new("admin", text, hint))
-        .collect();
-
-    let cidr = settings.get("cidr");
-    // AWS allows a network of at most /16 and a subnet of at least /28. A /24 has room for sixteen subnets.
-    problems.extend(cidr.and_then(|cidr| check_prefix("cidr", cidr, 16..=24)));
-
-    let creates_network = !settings.contains_key("network");
-    for name in C::NETWORK_SETTINGS.iter().chain(&["cidr"]) {
-        if !creates_network && settings.contains_key(*name) {
-            let text = format!("`{name}` cannot be combined with an existing `network`");
-            problems.push(SettingProblem::new(name, text, format!("remove `{name}`")));
-        }
-    }
-
-    // The schema reports the settings that cannot be parsed.
-    if let Ok(parsed) = parse::<CloudSettings>("the site", &settings) {
-        let reserved = parsed.tags.keys().filter(|key| key.to_ascii_lowercase().starts_with("castrum-"));
-        let problem = |key| format!("the tag `{key}` begins with `castrum-`, which is reserved");
-        problems.extend(reserved.map(|key| SettingProblem::new("tags", problem(key), "rename the tag")));
-        problems.extend(C::validate(&parsed, &request.zones));
-    }
-
-    let exceeded = match (&request.layout, parse("the site", &request.settings)) {
-        (Some(layout), Ok(parsed)) => quotas::check(C::quotas(), &parsed, layout),
-        _ => quotas::Exceeded::default(),
-    };
-    problems.extend(exceeded.errors);
-
-    let mut own_schema = schema::<C::Settings>();
-    own_schema["properties"]["quotas"] = quotas::schema(C::quotas());
-
-    Validation {
-        schema: schemas(own_schema, C::SCHEMA_PATCH),
-        problems,
-        quota_warnings: exceeded.warnings,
-        ranges: cidr.and_then(Value::as_str).map(str::to_owned).into_iter().collect(),
-        firewalls: true,
-        creates_network,
-        default_pool: creates_network.then(|| "10.0.0.0/8".to_owned()),
-        ..Validation::default()
-    }
-}
-
-/// Combines the schemas of the common settings with that of a cloud's `own` settings and its [`Cloud::SCHEMA_PATCH`].
+/// Combines the schemas of the common settings with that of a cloud's `own` settings and its [`crate::Cloud::SCHEMA_PATCH`].
 pub fn schemas(mut own: Value, patch: &str) -> SettingsSchema {
     let mut site = schema::<CloudSettings>();
     let mut group = schema::<GroupSettings<'_>>();
@@ -239,6 +183,7 @@ fn merge_patch(target: &mut Value, patch: Value) {
 #[cfg(test)]
 mod tests {
     use castrum_provider::Failure;
+    use castrum_provider::settings::parse;
 
     use super::*;
 

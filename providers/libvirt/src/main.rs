@@ -12,6 +12,7 @@ mod lock;
 mod machine;
 mod names;
 mod network;
+mod observe;
 mod provider;
 mod record;
 mod settings;

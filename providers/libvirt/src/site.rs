@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Failure, ObservedResource};
+use castrum_provider::Failure;
 
 use crate::error::{Result, invalid};
 use crate::hypervisor::Hypervisor;
 use crate::names::Owner;
 use crate::settings::Settings;
-use crate::{image, machine, network, volume};
 
 pub(crate) struct Site<'a> {
     pub owner: &'a Owner,
@@ -45,16 +44,6 @@ impl<'a> Site<'a> {
         let parts: BTreeSet<_> =
             self.hosts.iter().map(|host| format!("storage pool {}", host.pool_uuid)).collect();
         Vec::from_iter(parts).join(castrum_provider::IDENTITY_SEPARATOR)
-    }
-
-    pub(crate) fn observe(&self) -> Result<Vec<ObservedResource>> {
-        let mut resources = image::observe(self)?;
-        for host in &self.hosts {
-            resources.extend(network::list(host)?.iter().map(network::NatNetwork::status));
-            resources.extend(volume::observe(host)?);
-            resources.extend(machine::list(host)?.iter().map(machine::Machine::status));
-        }
-        Ok(resources)
     }
 }
 

@@ -15,11 +15,13 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, OnceCell, mpsc};
 use tokio::task::AbortHandle;
 
+use crate::blocking::blocking;
 use crate::dnsmasq::Dnsmasq;
 use crate::http::{self, Client, ISO_PATH, Registry, SCRIPT_PATH, Signal};
+use crate::media;
+use crate::random::random_hex;
 use crate::settings::{BootMethod, DhcpMode, Host, Site};
 use crate::store::{Store, create_private_dir};
-use crate::{blocking, media, random_hex};
 
 /// The first IPv4 address of `interface`, with its prefix length.
 pub fn interface_address(interface: &str) -> Result<Ipv4Net, Failure> {

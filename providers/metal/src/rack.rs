@@ -13,12 +13,13 @@ use castrum_provider::{
     ObservedMachine, ObservedResource, PowerState, Progress, RemoveOutcome,
 };
 
+use crate::blocking::blocking;
 use crate::bmc::{Bmc, BmcSettings};
 use crate::boot_server::BootServers;
+use crate::disks;
 use crate::install::{Attempt, Payload, at_stage, user_data_digest};
 use crate::settings::{BootMethod, Host, Site};
 use crate::store::{Phase, Record, Store};
-use crate::{blocking, disks};
 
 /// The release whose kernel runs the imager, unless the site names a directory.
 const IMAGER_RELEASE: &str = castrum_model::os::RELEASE;

@@ -21,7 +21,7 @@ use castrum_provider::{BootLog, Failure, ImageSpec, Progress, now};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::random_hex;
+use crate::random::random_hex;
 use crate::settings::Host;
 
 const LOCK_POLL: Duration = Duration::from_millis(100);

@@ -12,14 +12,13 @@ use castrum_model::boot::{BOOT_FILE, BootConfig};
 use castrum_model::manifest::{Check, ComponentManifest, Manifest};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::status::{CheckResult, FailedAgentUpdate, NodeStatus};
-use castrum_model::wire::StateCopy;
+use castrum_model::wire::{ManifestVersion, StateCopy};
 use castrum_provider::BootDevice;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::events::NodeEvent;
 use crate::lazy::{FromLine, Lazy};
-use crate::settled::Settled;
 
 /// The error message for a full disk.
 pub(crate) const DISK_FULL: &str = "simulated: no space left on the device";
@@ -387,4 +386,12 @@ fn boot_config(user_data: &str) -> Option<BootConfig> {
     let files = document.get("write_files")?.as_array()?;
     let file = files.iter().find(|file| file.get("path").and_then(Value::as_str) == Some(BOOT_FILE))?;
     serde_json::from_str(file.get("content")?.as_str()?).ok()
+}
+
+/// The facts about a settled node that are needed without its state machine.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Settled {
+    pub(crate) boot_count: u64,
+    /// The accepted manifest.
+    pub(crate) manifest: ManifestVersion,
 }

@@ -21,10 +21,9 @@ use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, SiteName, T
 use serde::{Deserialize, Serialize};
 
 use crate::lazy::{FromLine, Lazy, Line};
-use crate::node::{AgentState, Node, OsState};
+use crate::node::{AgentState, Node, OsState, Settled};
 use crate::quorum::Quorum;
 use crate::resources::ResourceStore;
-use crate::settled::Settled;
 use crate::state::{StoredManifest, WorldState};
 
 /// Why a world cannot be loaded from its file.

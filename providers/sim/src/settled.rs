@@ -6,19 +6,9 @@
 use castrum_agent_core::Envelope as _;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::status::Phase;
-use castrum_model::wire::ManifestVersion;
-use serde::{Deserialize, Serialize};
 
-use crate::node::{Checks, Node, NodeFaults};
+use crate::node::{Checks, Node, NodeFaults, Settled};
 use crate::state::WorldState;
-
-/// The facts about a settled node that are needed without its state machine.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Settled {
-    boot_count: u64,
-    /// The accepted manifest.
-    pub(crate) manifest: ManifestVersion,
-}
 
 impl Node {
     /// Describes the node if it has nothing to do until it gets another manifest. Masters are never settled.

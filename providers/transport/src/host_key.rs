@@ -10,7 +10,7 @@ use russh::keys::{Algorithm, Certificate, EcdsaCurve, HashAlg, PublicKey, Public
 use crate::error::{SshError, fingerprint};
 use crate::known_hosts::{self, RecordedKeys};
 use crate::pattern;
-use crate::route::Target;
+use crate::target::Target;
 
 /// How a host key is verified. Every policy is at least as strict as `StrictHostKeyChecking yes`.
 #[derive(Clone)]

@@ -8,31 +8,20 @@ mod history;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Mutex as AsyncMutex;
 
 use self::backoff::FailedLogin;
 use self::history::{Attempt, History, RATE_LIMIT_WAIT};
 use crate::error::SshError;
 use crate::route::{Hop, Route};
+use crate::runtime::{RUNTIME, detached};
 use crate::session::Session;
 use crate::session::connect::{Link, Login};
-
-/// Drives all connections. They outlive the runtimes of their callers, such as that of one pass of `castrum watch`.
-pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
-    let runtime = Builder::new_multi_thread().worker_threads(2).thread_name("ssh").enable_all().build();
-    runtime.expect("the operating system starts two threads")
-});
-
-/// Runs `work` on [`RUNTIME`], to its end even if the returned future is dropped.
-pub(crate) async fn detached<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
-    RUNTIME.spawn(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
-}
 
 /// How long the pool keeps a connection that no caller asks for, such as that to a released host.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);

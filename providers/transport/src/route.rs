@@ -1,6 +1,5 @@
 //! The route to a machine: any jump hosts, then the machine itself.
 
-use std::fmt;
 use std::sync::Arc;
 
 use itertools::Itertools as _;
@@ -10,28 +9,10 @@ use crate::bastion::Bastion;
 use crate::config::{ClientConfig, HostSettings};
 use crate::error::SshError;
 use crate::host_key::{HostKeyPolicy, KnownHosts};
+use crate::target::Target;
 
 /// The maximum number of jump hosts. More indicates a cycle in the configuration.
 const MAX_HOPS: usize = 8;
-
-/// A machine's SSH server and the user on it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
-    /// A host name or an IP address.
-    pub address: String,
-    pub port: u16,
-    pub user: String,
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.address.contains(':') {
-            write!(f, "[{}]:{}", self.address, self.port)
-        } else {
-            write!(f, "{}:{}", self.address, self.port)
-        }
-    }
-}
 
 /// One host on a route: a jump host or the destination.
 #[derive(Clone)]

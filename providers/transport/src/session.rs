@@ -24,11 +24,12 @@ use crate::error::SshError;
 use crate::host_key::HostKeyPolicy;
 use crate::pool::Pool;
 use crate::quote::quote;
-use crate::route::{Route, Target};
+use crate::route::Route;
 use crate::session::channel::Channels;
 use crate::session::connect::{Client, ConnectionInfo, Link, Login};
 use crate::session::relay::Relay;
 use crate::session::stream::AbortOnDrop;
+use crate::target::Target;
 
 /// How long a machine may take to start an interactive shell.
 const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -22,10 +22,6 @@ mod daemon {
     }
 }
 
-mod artifact_store {
-    pub const FORWARDING_TIME: std::time::Duration = std::time::Duration::from_mins(1);
-}
-
 mod identity {
     use castrum_model::manifest::{ManifestHeader, SignedManifest};
 

@@ -13,25 +13,12 @@ use castrum_model::os::Architecture;
 use castrum_model::resource::Disk;
 use serde_json::Value;
 
+use super::identity::IDENTITY;
 use super::{Content, NodeContext, Rendered};
 use crate::blueprint::NodeKind;
 
-/// The fields of the variable `node` that make up its identity, each with its placeholder. Unicode reserves these
-/// noncharacters for a program's internal use.
-const IDENTITY: [(&str, char); 4] = [
-    ("name", '\u{fdd0}'),
-    ("registeredName", '\u{fdd1}'),
-    ("address", '\u{fdd2}'),
-    ("providerId", '\u{fdd3}'),
-];
-
 /// Stands for the digest of a node's credentials, which no template reads.
 const CREDENTIALS_PLACEHOLDER: char = '\u{fdd4}';
-
-/// Whether `field` of the variable `node` differs between the nodes of a class.
-pub(crate) fn is_identity(field: &str) -> bool {
-    IDENTITY.iter().any(|(name, _)| *name == field)
-}
 
 /// Whether `text` is the placeholder of a node's name or address, which are always valid in a certificate.
 pub(super) fn is_host_placeholder(text: &str) -> bool {

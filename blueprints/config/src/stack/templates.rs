@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{Component, Stack, StackFiles};
-use crate::render::classes::is_identity;
+use crate::render::identity::is_identity;
 
 /// The variables that some templates read, each as a path such as `settings.port`.
 ///

@@ -4,7 +4,7 @@ use castrum_engine::ops::{
     self, ApplyOptions, ApplyResult, BlueprintEdit, Error, PlanReport, PlatformSpec, SavedPlan, UpgradeTarget,
 };
 
-use super::{block_on, load, load_quietly, run_on};
+use super::shared::{block_on, load, load_quietly, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts, note_summary, print_lines, print_view};

@@ -7,7 +7,7 @@ use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
-use super::{load, load_quietly};
+use super::shared::{load, load_quietly};
 use crate::args::{self, Approval, Format, Global};
 use crate::exit;
 use crate::output::{note, opts, print, print_json, print_lines, print_result};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use castrum_engine::ops::{self, BundleInfo, Error};
 
-use super::load;
+use super::shared::load;
 use crate::args::{BundleCreate, Global};
 use crate::exit;
 use crate::output::{note, print_document};

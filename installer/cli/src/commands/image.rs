@@ -3,7 +3,7 @@
 use castrum_engine::ops::{self, Error, ImageDeletion, ImageOptions, StoredImage};
 use castrum_image::Target;
 
-use super::load_quietly;
+use super::shared::load_quietly;
 use crate::args::{Global, ImageBuild, ImageDelete, ImagePush, ImageTarget, KubeconfigFlags};
 use crate::exit;
 use crate::output::{note_summary, print_document};

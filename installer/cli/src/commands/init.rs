@@ -24,12 +24,15 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     let hosts = args.targets.iter().filter(|target| Some(*target) != args.blueprint());
     let hosts: Vec<_> = hosts.map(|host| host.display().to_string()).collect();
     if !hosts.is_empty() {
-        return super::run_on(ops::runtime_for_provider(None)?, for_hosts(args, global, &stack, &hosts));
+        return super::shared::run_on(
+            ops::runtime_for_provider(None)?,
+            for_hosts(args, global, &stack, &hosts),
+        );
     }
 
     let provider = args.provider.as_deref().unwrap_or("local");
     ops::check_provider_name(provider)?;
-    let mut text = template(&super::parse(args.name.as_deref().unwrap_or("demo"))?, provider)?;
+    let mut text = template(&super::shared::parse(args.name.as_deref().unwrap_or("demo"))?, provider)?;
     let mut version = stack.version.as_str();
     if provider == "local" {
         version = stack.packaged_version();
@@ -52,8 +55,8 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
         return Err(Error::usage("existing hosts use the provider `ssh`").hint("omit `--provider`"));
     }
     let name: ClusterName = match &args.name {
-        Some(name) => super::parse(name)?,
-        None => directory_name(&global.file).map_or_else(|| super::parse("cluster"), Ok)?,
+        Some(name) => super::shared::parse(name)?,
+        None => directory_name(&global.file).map_or_else(|| super::shared::parse("cluster"), Ok)?,
     };
 
     let terminal = Terminal::new(global);

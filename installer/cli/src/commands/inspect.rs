@@ -13,7 +13,7 @@ use castrum_planner::record::ClusterRecord;
 use castrum_software::kubernetes::overview::overview;
 use castrum_state::text::clean;
 
-use super::{load_quietly, parse};
+use super::shared::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts, opts, print, print_data, print_document, print_json, print_view};
@@ -316,7 +316,7 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
 }
 
 pub fn sbom(global: &Global) -> Result<u8, Error> {
-    let context = super::load(global)?;
+    let context = super::shared::load(global)?;
     let sbom = ops::sbom(&context.stack, &context.existing_record()?.pins);
     print_json(&serde_json::json!(sbom), global.output);
     Ok(exit::SUCCESS)

@@ -7,7 +7,7 @@ use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 use castrum_state::store::runs;
 
-use super::{load_quietly, parse};
+use super::shared::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{self, note, opts, print, print_json, print_lines, print_view};

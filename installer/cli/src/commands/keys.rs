@@ -4,7 +4,7 @@ use castrum_engine::ops::{self, AdminCert, AdminCertOptions, Context, Error, Err
 use castrum_transport::command_line;
 
 use super::apply::summarize;
-use super::{load, load_quietly};
+use super::shared::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_summary, print, print_json, print_result, print_view};

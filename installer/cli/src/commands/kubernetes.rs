@@ -9,7 +9,7 @@ use std::process::Command;
 use castrum_engine::ops::{self, Error, Kubeconfig, KubeconfigOptions};
 use castrum_software::helm::{inheritable_file, inherited_path};
 
-use super::{load_quietly, run_on};
+use super::shared::{load_quietly, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print, print_json};

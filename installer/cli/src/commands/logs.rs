@@ -2,7 +2,7 @@
 
 use castrum_engine::ops::{self, Error, LogQuery, UserAccess};
 
-use super::load_quietly;
+use super::shared::load_quietly;
 use crate::args::{Format, Global, Logs};
 use crate::exit;
 use crate::output::{note, print, print_json};

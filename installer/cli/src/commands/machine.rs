@@ -4,7 +4,7 @@ use castrum_engine::ops::{self, Error, NodeConsole, PowerAction, PowerChange, Po
 use castrum_model::names::NodeName;
 use castrum_provider::{BootDevice, PowerState};
 
-use super::{load_quietly, parse};
+use super::shared::{load_quietly, parse};
 use crate::args::{self, Format, Global, Power, PowerStart, PowerStop};
 use crate::exit;
 use crate::output::{note, note_summary, print, print_data, print_lines, write_error};

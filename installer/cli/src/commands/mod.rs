@@ -16,19 +16,18 @@ mod machine;
 mod node;
 mod package;
 mod provider;
+pub(crate) mod shared;
 mod state;
 mod validate;
 mod volume;
 mod watch;
 
-use std::str::FromStr;
+use castrum_engine::ops::{self, Error};
 
-use castrum_engine::ops::{self, Context, Error, ErrorClass};
-use tokio::runtime::Runtime;
-
-use crate::args::{Bundle, Cli, Command, Global, Image, Provider, Run, State};
+use self::shared::{block_on, parse, run_on};
+use crate::args::{Bundle, Cli, Command, Image, Provider, Run, State};
 use crate::exit;
-use crate::output::{note, print, print_document};
+use crate::output::{print, print_document};
 use crate::view::json::{self, Document};
 
 pub fn run(cli: &mut Cli) -> Result<u8, Error> {
@@ -107,31 +106,4 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
             })
         }
     }
-}
-
-/// Runs a command on the Tokio runtime for its blueprint, which has virtual time if a site is simulated.
-fn block_on(global: &Global, command: impl Future<Output = Result<u8, Error>>) -> Result<u8, Error> {
-    run_on(ops::runtime_for_blueprint(&global.file, &global.inputs)?, command)
-}
-
-/// Loads the blueprint and prints its warnings.
-fn load(global: &Global) -> Result<Context, Error> {
-    let context = load_quietly(global)?;
-    note(&context.warnings);
-    Ok(context)
-}
-
-fn load_quietly(global: &Global) -> Result<Context, Error> {
-    Context::load(&global.file, &global.inputs)
-}
-
-pub(crate) fn run_on<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
-    let result = runtime.block_on(command);
-    runtime.shutdown_background();
-    result
-}
-
-/// Parses an argument, reporting a failure as a usage error.
-fn parse<T: FromStr<Err: std::error::Error>>(text: &str) -> Result<T, Error> {
-    text.parse().map_err(|error| Error::from_error(ErrorClass::Usage, &error))
 }

@@ -13,7 +13,8 @@ use castrum_state::text::clean;
 use castrum_transport::ExitStatus;
 
 use super::apply::summarize;
-use super::{load, load_quietly, machine};
+use super::machine;
+use super::shared::{load, load_quietly};
 use crate::args::{self, Global, Node};
 use crate::exit;
 use crate::output::{note, note_summary, print, print_data};

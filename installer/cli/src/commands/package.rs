@@ -7,7 +7,7 @@ use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
-use super::{block_on, load, load_quietly, run_on};
+use super::shared::{block_on, load, load_quietly, run_on};
 use crate::args::{Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
 use crate::output::{note, note_opts, print_document, print_view};

@@ -3,7 +3,7 @@
 use castrum_engine::ops::{self, Error};
 use castrum_state::store::describe_lease;
 
-use super::{load, load_quietly};
+use super::shared::{load, load_quietly};
 use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, note_opts, note_summary, print_result};

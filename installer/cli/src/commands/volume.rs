@@ -2,7 +2,7 @@
 
 use castrum_engine::ops::{self, Context, Error};
 
-use super::{load_quietly, parse};
+use super::shared::{load_quietly, parse};
 use crate::args::{Global, Volume};
 use crate::exit;
 use crate::output::{print_document, print_result};

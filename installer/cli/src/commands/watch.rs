@@ -14,7 +14,7 @@ use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::clean;
 
-use super::run_on;
+use super::shared::run_on;
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::interrupt::{STOPPING, interruptible};

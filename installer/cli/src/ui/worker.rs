@@ -16,7 +16,7 @@ use castrum_engine::ops::{
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::commands::run_on;
+use crate::commands::shared::run_on;
 
 /// The most operations that run at once: one for each feed, and a few single requests.
 const MAX_OPERATIONS: usize = 15;

@@ -9,8 +9,8 @@ use kube::{Client, Resource as _, ResourceExt as _};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::POLL_INTERVAL;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
+use super::poll::POLL_INTERVAL;
 use super::volumes::ClaimMeta;
 use crate::Error;
 

@@ -10,11 +10,12 @@ use kube::api::{Patch, PatchParams, Request};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use super::Kubernetes;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::history::{History, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION};
 use super::manifest::name_of;
+use super::poll::POLL_INTERVAL;
 use super::releases::parse_objects;
-use super::{Kubernetes, POLL_INTERVAL};
 use crate::chart::{Chart, documents, parse_document, unpack_subcharts};
 use crate::helm::{self, StagedChart};
 use crate::{Deployment, Error, Reporter};

@@ -25,6 +25,7 @@ pub mod out_of_service;
 pub mod overview;
 mod ownership;
 mod pending;
+mod poll;
 pub mod probe;
 mod pruning;
 mod readiness;
@@ -65,6 +66,7 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use self::poll::POLL_INTERVAL;
 use crate::helm::{self, StagedChart};
 use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
@@ -86,7 +88,6 @@ use volumes::ClaimMeta;
 pub use history::ReleaseId;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ROLLBACK_INTERVAL: Duration = Duration::from_secs(2);
 const DELETION_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a rollback waits at least, because the release's own `timeout` may be why it failed.

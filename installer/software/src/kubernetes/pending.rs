@@ -8,10 +8,11 @@ use std::time::Duration;
 use castrum_planner::software::{ReleaseChange, ReleaseStatus};
 use tokio::time::{Instant, sleep};
 
+use super::Kubernetes;
 use super::ext::ObjectExt as _;
 use super::history::History;
+use super::poll::POLL_INTERVAL;
 use super::releases::Revision;
-use super::{Kubernetes, POLL_INTERVAL};
 use crate::{Error, ErrorKind, Reporter};
 
 /// `ORIGIN.REVISION`. Helm copies labels to later revisions, so the value counts only if the number matches.

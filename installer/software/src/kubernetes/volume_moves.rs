@@ -13,8 +13,8 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use super::POLL_INTERVAL;
 use super::ext::{ApiExt as _, ClientExt as _, Meta};
+use super::poll::POLL_INTERVAL;
 use crate::Error;
 
 const LABEL_TIMEOUT: Duration = Duration::from_mins(3);

@@ -14,8 +14,9 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 
+use super::claim_access;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
-use super::{POLL_INTERVAL, claim_access};
+use super::poll::POLL_INTERVAL;
 use crate::Error;
 
 /// Marks a volume whose reclaim policy was `Delete`, so that a later run can restore that.

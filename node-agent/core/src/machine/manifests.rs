@@ -7,8 +7,9 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::status::{RollbackReason, RollbackTarget, RolledBack};
 
 use super::{Backend, NodeMachine};
-use crate::bake::{Bake, changed_components, should_bake};
+use crate::bake::{Bake, should_bake};
 use crate::batch_rollback::{apply_batch_rollback, needs_pre_batch_manifest, rollback_target};
+use crate::changes::changed_components;
 use crate::generation::{Envelope as _, Offer, compare_offer};
 
 /// The pause before a manifest that could not be saved is tried again, in milliseconds.

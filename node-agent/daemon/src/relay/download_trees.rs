@@ -9,7 +9,7 @@ use std::time::Instant;
 use castrum_model::manifest::Peer;
 use castrum_model::names::Digest;
 
-use crate::artifact_store::FORWARDING_TIME;
+use super::FORWARDING_TIME;
 
 /// The number of nodes that download from one source.
 const FAN_OUT: usize = 2;

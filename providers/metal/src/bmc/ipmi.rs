@@ -7,9 +7,8 @@ use castrum_provider::{BootDevice, Failure, FailureClass, PowerState, Secret};
 use reqwest::Url;
 use tokio::process::Command;
 
-use super::{
-    BmcSettings, BootOverride, Driver, Firmware, PowerCommand, boot_override_ignored, credentials_refused,
-};
+use super::driver::{Driver, PowerCommand, boot_override_ignored, credentials_refused};
+use super::{BmcSettings, BootOverride, Firmware};
 
 pub const DEFAULT_PORT: u16 = 623;
 
@@ -54,8 +53,9 @@ impl BootFlags {
 impl Ipmi {
     pub fn new(url: &Url, settings: &BmcSettings, password: Secret) -> Self {
         let port = url.port().unwrap_or(DEFAULT_PORT).to_string();
-        let mut session =
-            ["-H", super::host(url), "-p", &port, "-U", &settings.username].map(str::to_owned).to_vec();
+        let mut session = ["-H", super::settings::host(url), "-p", &port, "-U", &settings.username]
+            .map(str::to_owned)
+            .to_vec();
         session
             .extend(settings.cipher_suite.into_iter().flat_map(|suite| ["-C".to_owned(), suite.to_string()]));
         Self { session, password }

@@ -35,7 +35,8 @@ use tokio::sync::OnceCell;
 pub use self::client::Client;
 use self::client::Resource;
 use self::resources::{Action, ActionInfo, Collection, Reset, ServiceRoot, System, paths};
-use super::{BootOverride, Driver, PowerCommand};
+use super::BootOverride;
+use super::driver::{Driver, PowerCommand};
 
 const SYSTEMS: &str = "/redfish/v1/Systems";
 

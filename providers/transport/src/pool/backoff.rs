@@ -76,7 +76,7 @@ mod tests {
 
     use super::*;
     use crate::host_key::{HostKeyPolicy, KnownHosts};
-    use crate::route::Target;
+    use crate::target::Target;
 
     /// The seconds at which a caller that always retries reaches the host.
     fn attempts(error: &SshError) -> Vec<u64> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use castrum_model::names::Digest;
 use itertools::Itertools as _;
 
-use crate::route::Target;
+use crate::target::Target;
 
 /// `ufw limit` counts the connections of this many seconds.
 const WINDOW_SECONDS: u64 = 30;

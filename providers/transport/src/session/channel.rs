@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::error::SshError;
-use crate::pool::{RUNTIME, detached};
+use crate::runtime::{RUNTIME, detached};
 use crate::session::Session;
 
 /// The maximum number of bytes that are read from a reader at once.

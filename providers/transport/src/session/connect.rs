@@ -19,12 +19,13 @@ use crate::auth::authenticate;
 use crate::bastion::Bastion;
 use crate::error::{SshError, fingerprint};
 use crate::host_key::{HostKeyCheck, HostKeyPolicy, key_line};
-use crate::pool::detached;
-use crate::route::{Hop, Target};
+use crate::route::Hop;
+use crate::runtime::detached;
 use crate::session::exec::Limits;
 use crate::session::proxy;
 use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
 use crate::session::{Inner, Session};
+use crate::target::Target;
 
 /// How long one address of a host may take to accept a connection, if there is another one to try.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,8 +11,8 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::watch;
 
 use crate::error::SshError;
-use crate::route::Target;
 use crate::session::stream::ByteStream;
+use crate::target::Target;
 
 /// How many bytes at the end of the command's standard error are kept.
 const STDERR_BYTES: usize = 2048;

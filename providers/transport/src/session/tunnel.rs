@@ -11,7 +11,7 @@ use russh::ChannelOpenFailure;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::SshError;
-use crate::pool::{RUNTIME, detached};
+use crate::runtime::{RUNTIME, detached};
 use crate::session::Session;
 use crate::session::relay::Relay;
 use crate::session::stream::ByteStream;

@@ -8,7 +8,8 @@ use castrum_provider::{BootDevice, Failure};
 use super::client::{Client, Reply, Resource};
 use super::resources::{Boot, BootChange, System, SystemChange, paths};
 use super::{choose, dell};
-use crate::bmc::{BootOverride, Firmware, boot_override_ignored};
+use crate::bmc::driver::boot_override_ignored;
+use crate::bmc::{BootOverride, Firmware};
 
 const TARGET: &str = "BootSourceOverrideTarget";
 const DURATION: &str = "BootSourceOverrideEnabled";

@@ -12,8 +12,9 @@ use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
 use super::resources::{ErrorResponse, Messages, Task, Versioned};
+use crate::bmc::driver::{POLL_INTERVAL, credentials_refused, no_answer};
+use crate::bmc::settings::proxy_for;
 use crate::bmc::tls::Verifier;
-use crate::bmc::{POLL_INTERVAL, credentials_refused, no_answer, proxy_for};
 
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// The message IDs of a temporary refusal, which can have the status 400. Two are from HPE iLO, and two from iDRAC.

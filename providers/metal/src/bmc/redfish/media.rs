@@ -4,7 +4,7 @@ use castrum_provider::Failure;
 
 use super::client::{Client, Reply, Resource};
 use super::resources::{Collection, Link, Manager, MediaChange, NoParameters, System, VirtualMedia, paths};
-use crate::bmc::POLL_INTERVAL;
+use crate::bmc::driver::POLL_INTERVAL;
 
 type Drive = Resource<VirtualMedia>;
 

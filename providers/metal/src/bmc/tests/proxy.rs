@@ -13,7 +13,8 @@ use tokio::process::Command;
 use tokio_rustls::TlsAcceptor;
 
 use super::{SYSTEM, read_request, settings};
-use crate::bmc::{Bmc, proxy_for};
+use crate::bmc::Bmc;
+use crate::bmc::settings::proxy_for;
 
 const IS_CHILD: &str = "CASTRUM_TEST_PROXY_CLIENT";
 
