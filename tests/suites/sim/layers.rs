@@ -1,5 +1,8 @@
 //! Checks that imports run one way.
 
+mod crates;
+mod cycles;
+
 use crate::markdown::{files, read, root};
 
 /// Each module of the engine may import only those before it.
@@ -54,12 +57,4 @@ fn engine_modules_import_only_lower_layers() {
         }
     }
     assert!(upward.is_empty(), "{upward:#?}");
-}
-
-/// Nodes run this crate, so it must bring none of the installer's code with it.
-#[test]
-fn backup_crate_imports_nothing_of_the_installer() {
-    let manifest = read(root().join("node-agent/backup/Cargo.toml"));
-    let imports: Vec<_> = manifest.lines().filter(|line| line.starts_with("castrum")).collect();
-    assert_eq!(imports, ["castrum-common.workspace = true", "castrum-model.workspace = true"]);
 }
