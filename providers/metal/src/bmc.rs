@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use castrum_provider::poll::Poller;
 use castrum_provider::{Failure, FailureClass, PowerState};
 use reqwest::Url;

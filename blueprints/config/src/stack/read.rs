@@ -6,7 +6,6 @@ use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::Port;
 use castrum_model::status::UNIT_CHECK;
-use itertools::Itertools;
 use serde::Deserialize;
 
 use super::{

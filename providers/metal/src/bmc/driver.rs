@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use castrum_provider::{BootDevice, Failure, PowerState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 //! A batch leaves enough public agents, half of each private group, and one node per group and zone in service. While several
 //! nodes are being changed, there is a margin for one more failure.
 
-pub(crate) mod batches;
+mod batches;
 mod failures;
 
 use std::collections::{BTreeMap, BTreeSet};
