@@ -7,6 +7,8 @@ mod vendors;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use castrum_model::names::Digest;
+use castrum_provider::BootDevice;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
