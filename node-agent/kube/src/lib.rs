@@ -3,42 +3,17 @@
 //! A role has a pure function from API objects to the desired state, and a thin part that applies this state after every
 //! change and on a timer. `blueprints/stacks/kubernetes` has the units and the RBAC rules.
 
-mod api;
-mod apply;
-mod backup;
-mod controller;
-mod drain;
-mod etcd;
-mod events;
-mod firewall;
-mod ingress;
-mod lease;
-mod load_balancer;
-mod logs;
-mod metrics;
-mod network;
-mod nft;
-mod nodes;
-mod observability;
-mod peers;
-mod policy;
-mod probe;
-mod public_agents;
-mod readiness;
-mod registration;
-mod registry;
-mod runtime;
-mod server;
-mod status;
-mod tls;
-mod volumes;
-mod wire;
-mod wireguard;
-
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
+use castrum_kube_control_plane::{apply, container_runtime, drain, etcd, nodes, registration};
+use castrum_kube_ingress as ingress;
+use castrum_kube_network::{firewall, load_balancer, peers, pod_network, policy, probe, wireguard};
+use castrum_kube_observability::{aggregated_api, logs, metrics};
+use castrum_kube_registry as registry;
+use castrum_kube_runtime::{status, tls};
+use castrum_kube_storage::{backup, volumes};
 use clap::Parser;
 
 /// The node agent treats this exit code of a check as critical.
@@ -63,7 +38,7 @@ enum Role {
     /// Change the members of etcd, or maintain its database
     Etcd(etcd::Args),
     /// Prepare this node for the pod network of another provider
-    ExternalNetwork(network::external::Args),
+    ExternalNetwork(pod_network::external::Args),
     /// Keep the firewall of this node loaded
     Firewall(firewall::Args),
     /// Give the ingress its view of the API, write the status of Ingresses, and order their certificates
@@ -82,13 +57,13 @@ enum Role {
     /// Export the metrics that the default alerts need
     Metrics(metrics::Args),
     /// Maintain the routes and rules of the pod network on this node
-    Network(network::Args),
+    Network(pod_network::Args),
     /// Enforce the network policies of the pods on this node
     NetworkPolicy(policy::node::Args),
     /// Maintain the labels and taints of all Nodes
     NodeMetadata(nodes::Args),
     /// Serve the resource metrics API, and the logs and figures of namespaces, through the API server
-    ObservabilityApi(observability::Args),
+    ObservabilityApi(aggregated_api::Args),
     /// Send the addresses and the public keys of the cluster's machines to all nodes
     PeerServer(peers::PeerArgs),
     /// Compile the network policies into rules for each node
@@ -104,7 +79,7 @@ enum Role {
     /// Delete a Node
     RemoveNode { node: String },
     /// Run a container runtime without resource limits
-    RunWithoutLimits(runtime::Args),
+    RunWithoutLimits(container_runtime::Args),
     /// Cordon, drain or uncordon a Node
     SetAvailability {
         node: String,
@@ -125,7 +100,7 @@ async fn run(role: Role) -> Result<()> {
         Role::Backup(command) => backup::run(command).await,
         Role::Check { file, after } => status::check(&file, &after).await,
         Role::Etcd(args) => etcd::run(args).await,
-        Role::ExternalNetwork(args) => network::external::run(args).await,
+        Role::ExternalNetwork(args) => pod_network::external::run(args).await,
         Role::Firewall(args) => firewall::run(args).await,
         Role::IngressGateway(args) => ingress::run(args).await,
         Role::InspectVolumes(tls) => volumes::inspect::run(&tls).await,
@@ -134,10 +109,10 @@ async fn run(role: Role) -> Result<()> {
         Role::LocalVolumes(args) => volumes::node::run(args).await,
         Role::Logs(command) => logs::run(command).await,
         Role::Metrics(args) => metrics::run(args).await,
-        Role::Network(args) => network::run(args).await,
+        Role::Network(args) => pod_network::run(args).await,
         Role::NetworkPolicy(args) => policy::node::run(args).await,
         Role::NodeMetadata(args) => nodes::run(args).await,
-        Role::ObservabilityApi(args) => observability::run(args).await,
+        Role::ObservabilityApi(args) => aggregated_api::run(args).await,
         Role::PeerServer(args) => peers::serve(args).await,
         Role::PolicyServer(args) => policy::server::run(args).await,
         Role::Probe(args) => probe::run(args).await,
@@ -145,7 +120,7 @@ async fn run(role: Role) -> Result<()> {
         Role::Registration(args) => registration::run(args).await,
         Role::Registry(args) => registry::run(args).await,
         Role::RemoveNode { node } => drain::remove(&node).await,
-        Role::RunWithoutLimits(args) => runtime::run(args),
+        Role::RunWithoutLimits(args) => container_runtime::run(args),
         Role::SetAvailability { node, availability, no_leader_election } => {
             drain::set(&node, availability, !no_leader_election).await
         }
@@ -159,6 +134,7 @@ pub async fn main() -> ExitCode {
     castrum_common::nss::use_built_in_sources();
 
     // The journal adds the time. Libraries log errors that the controllers also report.
+    // The filter is a prefix, so it selects all crates of this program.
     let log = tracing_subscriber::fmt().with_env_filter("castrum_kube=info").with_writer(std::io::stderr);
     log.without_time().with_ansi(false).with_target(false).init();
     castrum_tls::install_provider();

@@ -9,24 +9,25 @@
 
 #![no_main]
 
+extern crate self as castrum_kube_runtime;
 extern crate self as oci_client;
 
-#[path = "../../../node-agent/kube/src/logs/decode.rs"]
+#[path = "../../../node-agent/kube/observability/src/logs/decode.rs"]
 mod decode;
 
-#[path = "../../../node-agent/kube/src/ingress/middlewares"]
+#[path = "../../../node-agent/kube/ingress/src/middlewares"]
 mod middlewares {
     pub mod growth;
     pub mod schema;
 }
 
-#[path = "../../../node-agent/kube/src/registry/push"]
+#[path = "../../../node-agent/kube/registry/src/push"]
 mod push {
     pub mod manifest;
     pub mod protocol;
 }
 
-#[path = "../../../node-agent/kube/src/observability/resources"]
+#[path = "../../../node-agent/kube/observability/src/aggregated_api/resources"]
 mod resources {
     pub mod samples;
     pub mod selectors;

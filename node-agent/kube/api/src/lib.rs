@@ -1,0 +1,22 @@
+//! The contract between the CLI and `castrum-kube`. This crate does no I/O.
+//!
+//! The two programs run in different versions during an upgrade, so keys and serialized forms must stay compatible.
+
+pub mod access_rules;
+pub mod backups;
+pub mod faults;
+pub mod hosts;
+pub mod https;
+pub mod images;
+pub mod ingress;
+pub mod keys;
+pub mod logs;
+pub mod moves;
+pub mod observability;
+pub mod pods;
+pub mod pulls;
+pub mod quantity;
+pub mod requests;
+pub mod scheduling;
+pub mod tolerant;
+pub mod volumes;

@@ -1,0 +1,9 @@
+//! The roles that maintain etcd, the stack's objects and the Nodes.
+
+pub mod apply;
+pub mod container_runtime;
+pub mod drain;
+pub mod etcd;
+pub mod nodes;
+mod readiness;
+pub mod registration;

@@ -1,0 +1,143 @@
+//! The CNI configuration with which containerd connects new pods (<https://www.cni.dev/docs/spec/>).
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use castrum_kube_runtime::status::{rename_durably, replace_file};
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use super::desired::Network;
+
+pub const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
+pub const PLUGIN_DIRECTORY: &str = "/opt/cni/bin";
+pub(super) const NETWORK_NAME: &str = "castrum";
+pub(super) const VERSION: &str = "1.0.0";
+/// It exists only after the component `containerd` has installed the plugins.
+const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
+const FILE: &str = "10-castrum.conflist";
+
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ConfigList {
+    cni_version: String,
+    name: String,
+    plugins: Vec<Plugin>,
+}
+
+/// The standard plugins, which the component `containerd` installs under a prefix.
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Plugin {
+    #[serde(rename = "castrum-ptp")]
+    Ptp { mtu: u32, ipam: Ipam },
+    #[serde(rename = "castrum-portmap")]
+    Portmap { capabilities: Capabilities },
+    #[serde(other)]
+    Other,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all_fields = "camelCase")]
+enum Ipam {
+    #[serde(rename = "castrum-host-local")]
+    HostLocal { data_dir: PathBuf, subnet: Ipv4Net, routes: Vec<Route> },
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Route {
+    dst: Ipv4Net,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Capabilities {
+    port_mappings: bool,
+}
+
+fn desired(network: &Network) -> ConfigList {
+    let ipam = Ipam::HostLocal {
+        // A reboot ends all pods, so it must also free their addresses.
+        data_dir: "/run/castrum-ipam".into(),
+        subnet: network.own_range,
+        routes: vec![Route { dst: Ipv4Net::default() }],
+    };
+    let plugins = vec![
+        Plugin::Ptp { mtu: network.mtu, ipam },
+        Plugin::Portmap { capabilities: Capabilities { port_mappings: true } },
+    ];
+    ConfigList { cni_version: VERSION.to_owned(), name: NETWORK_NAME.to_owned(), plugins }
+}
+
+/// Whether `text` is the desired configuration, apart from other plugins. Service meshes append theirs to the file.
+fn is_current(text: &str, desired: &ConfigList) -> bool {
+    serde_json::from_str(text).is_ok_and(|mut found: ConfigList| {
+        found.plugins.retain(|plugin| *plugin != Plugin::Other);
+        found == *desired
+    })
+}
+
+pub(super) fn ensure(network: &Network) -> Result<()> {
+    let desired = desired(network);
+    let path = Path::new(CONFIG_DIRECTORY).join(FILE);
+    if fs::read_to_string(&path).is_ok_and(|text| is_current(&text, &desired)) {
+        return Ok(());
+    }
+
+    tracing::info!("writing {}", path.display());
+    fs::create_dir_all(CONFIG_DIRECTORY).with_context(|| format!("failed to create {CONFIG_DIRECTORY}"))?;
+    replace_file(&path, &serde_json::to_string_pretty(&desired)?)
+}
+
+/// Copies the missing plugins from `source`, as the component `containerd` does when it starts.
+pub(super) fn restore_plugins(source: &Path) -> std::io::Result<()> {
+    let directory = Path::new(PLUGIN_DIRECTORY);
+    for name in ["host-local", "loopback", "portmap", "ptp"] {
+        let own = directory.join(format!("castrum-{name}"));
+        if !own.exists() && Path::new(CONTAINERD_SOCKET).exists() {
+            tracing::info!("restoring {}", own.display());
+            fs::create_dir_all(directory)?;
+            let staged = own.with_extension("new");
+            fs::copy(source.join(name), &staged)?;
+            rename_durably(&staged, &own)?;
+            // This fails if other software has taken the usual name.
+            let _ = fs::hard_link(&own, directory.join(name));
+        }
+    }
+    Ok(())
+}
+
+/// The file that containerd uses instead of Castrum's, because its name sorts first.
+pub fn overriding_file() -> Option<PathBuf> {
+    let is_config = |path: &PathBuf| {
+        path.extension()
+            .is_some_and(|extension| ["conf", "conflist", "json"].iter().any(|known| extension == *known))
+    };
+    let first =
+        fs::read_dir(CONFIG_DIRECTORY).ok()?.flatten().map(|entry| entry.path()).filter(is_config).min();
+    first.filter(|path| !path.ends_with(FILE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appended_plugin_stays_and_other_edits_are_drift() {
+        let desired = desired(&Network {
+            own_range: "10.1.0.0/24".parse().unwrap(),
+            peers: Vec::new(),
+            mtu: 1450,
+            backend: crate::pod_network::desired::Backend::Vxlan,
+        });
+        let text = serde_json::to_string(&desired).unwrap();
+        let appended =
+            format!(r#"{},{{"type":"istio-cni","log_level":"info"}}]}}"#, text.strip_suffix("]}").unwrap());
+
+        assert!(is_current(&text, &desired));
+        assert!(is_current(&appended, &desired));
+        assert!(!is_current(&text.replace("1450", "1500"), &desired));
+        assert!(!is_current("", &desired));
+    }
+}

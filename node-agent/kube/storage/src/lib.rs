@@ -1,0 +1,4 @@
+//! The roles for local volumes and backups. [`backup`] imports [`volumes`], and never the reverse.
+
+pub mod backup;
+pub mod volumes;
