@@ -2,7 +2,7 @@
 //!
 //! Each line of the input is a word and a JSON value. The word selects the reader:
 //!
-//! - `log` is a line from a log forwarder, and `search` a query of the logs.
+//! - `log` is a line from a log forwarder, `stored` one of its files, and `search` a query of the logs.
 //! - `path` is that of a request to the push port, and `manifest` a pushed manifest.
 //! - `metrics` is a kubelet's answer, `selector` that of a request for metrics, and `quantity` an amount in an object.
 //! - `middleware` is the `spec` of a Middleware, and `object` any response of the API.
@@ -90,6 +90,7 @@ fuzz_target!(init: write_seeds(seeds()), |input: &[u8]| {
         let text = value.as_str().unwrap_or_default();
         match reader {
             b"log" => decoder.push(value.as_str().map_or(json, str::as_bytes), NOW),
+            b"stored" => decoder.push_stored(value.as_str().map_or(json, str::as_bytes), NOW),
             b"search" => drop(serde_json::from_slice(json).map(|query: LogQuery| query.start(NOW))),
             b"path" => assert_repository_is_the_start_of(text),
             b"manifest" => drop(Manifest::parse(json.to_vec().into())),
@@ -159,7 +160,7 @@ fn seeds() -> Vec<String> {
     };
 
     let inputs: [&[(&str, Value)]; 8] = [
-        &[("log", piece("P")), ("log", piece("F")), ("log", json!(format!("{NOW} kubelet text")))],
+        &[("log", piece("P")), ("log", piece("F")), ("stored", json!(format!("{NOW} kubelet text")))],
         &[("search", json!({ "since": "2d", "lines": 5 })), ("search", json!({ "since": NOW }))],
         &[
             ("path", json!("/v2/shop/web/manifests/v1")),

@@ -157,7 +157,9 @@ fn agent_writes_only_as_itself_and_reads_nothing(world: &TestCluster) {
     let mark = format!("forged-{}", now.as_microsecond());
     let sources =
         ["../masters-1/kubelet", "pod/../../masters-1", "/var/log/pods/.._.._1/masters-1/0.log", "kubelet"];
-    let lines = sources.map(|source| format!("{now} {source} {now} stdout F {mark}"));
+    let message = format!("{now} stdout F {mark}");
+    let lines = sources
+        .map(|source| json!({ "time": now.to_string(), "source": source, "message": message }).to_string());
     send("agents-1", "log-forwarder/secrets/client", 6514, &lines.join("\n"));
 
     await_match(world, &format!("--grep={mark}$ --component=kubelet"));

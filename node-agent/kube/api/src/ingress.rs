@@ -139,7 +139,7 @@ pub fn refusal(ingress: &Ingress, services: &ServiceRules) -> Option<String> {
     own.or(of_backend).or_else(|| unsafe_option(ingress))
 }
 
-/// The Traefik of 0.1.0 builds an expression from the path and the matcher, in which they could name another host.
+/// The first path, annotation or backend that the gateway does not accept, and what to do about it.
 fn unsafe_option(ingress: &Ingress) -> Option<String> {
     let options = options(ingress);
     let annotation = |key: &str| options.get(key).map(String::as_str);

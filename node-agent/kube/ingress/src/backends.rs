@@ -126,12 +126,10 @@ impl Backend {
             let name = key.strip_prefix(OPTION_PREFIX)?.to_lowercase();
             (value.len() <= MAX_OPTION_BYTES).then(|| (name, value.clone()))
         });
-        let mut shown = service.clone();
-        shown.annotations_mut().retain(|key, value| is_safe_option(key, value));
 
         let is_alias = spec.type_.as_deref() == Some("ExternalName");
         Some(Arc::new(Self {
-            service: Item::new(&shown)?,
+            service: Item::new(service)?,
             ports,
             cluster_ip: spec.cluster_ip.as_ref().and_then(|address| address.parse().ok()),
             external_name: is_alias.then(|| spec.external_name.clone().unwrap_or_default()),
@@ -177,12 +175,6 @@ impl Backend {
             domain: text("domain"),
         })
     }
-}
-
-/// The Traefik of 0.1.0 starts a backend's URL with the scheme, so `http://127.0.0.1/#` would replace the address.
-fn is_safe_option(key: &str, value: &str) -> bool {
-    let is_scheme = key.to_lowercase().contains("serversscheme");
-    !is_scheme || value.chars().all(|letter| letter.is_ascii_alphanumeric())
 }
 
 /// The API refuses loopback and link-local addresses in a slice, but not the names that resolve to them.

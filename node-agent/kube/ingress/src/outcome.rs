@@ -98,8 +98,8 @@ async fn report(
     }
 }
 
-/// The problem that makes a release unhealthy. The CLI itself judges certificates, and only warns of the annotations
-/// that 0.1.0 ignored.
+/// The problem that makes a release unhealthy. The CLI itself judges certificates, and the refused rules of
+/// an Ingress, of which it only warns.
 fn fault(review: &Review) -> Option<&Problem> {
     review.problems.iter().find(|problem| match problem.reason {
         Reason::RuleRefused => !matches!(review.source, Source::Ingress(_)),

@@ -3,21 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 
-use castrum_kube_api::hosts::ANY_HOST;
-use castrum_kube_api::ingress::{
-    ENTRY_POINTS_ANNOTATION, MATCHER_ANNOTATION, MIDDLEWARES_ANNOTATION, PRIORITY_ANNOTATION,
-};
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Secret};
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::core::{ApiResource, DynamicObject};
 use serde_json::{Value, json};
 
 use crate::backends::ServiceRef;
 use crate::certificates::Certificate;
 use crate::collections::{Collections, Item};
-use crate::route::{PathMatch, Route, RouteKey};
+use crate::route::{Route, RouteKey};
 use crate::traefik_objects::{item, middleware, object, resource};
 
 /// Traefik serves nothing until it has also listed these kinds.
@@ -41,8 +34,6 @@ pub struct Configuration {
     ingress_routes: Vec<Item>,
     middlewares: Vec<Item>,
     secrets: Vec<Item>,
-    /// For the Traefik of 0.1.0, until the rollout reaches its node.
-    ingresses: Vec<Item>,
     /// The routes that forward.
     taken: HashSet<RouteKey>,
 }
@@ -64,9 +55,6 @@ impl Configuration {
             self.middlewares.push(middleware.object.clone());
             self.secrets.extend(middleware.secret.clone());
         }
-        for (index, route) in declared.iter().enumerate() {
-            self.ingresses.push(item(&to_ingress(&format!("{name}_{index}"), route)));
-        }
 
         routes.sort_by_key(|route| Reverse(route.priority()));
         for (entry_point, routes) in routes.iter().into_group_map_by(|route| &route.entry_point) {
@@ -86,8 +74,6 @@ impl Configuration {
 
         let spec = json!({ "routes": [], "tls": tls });
         self.ingress_routes.push(item(&object(&resource("IngressRoute"), namespace, &name, &spec)));
-        let ingress = object(&ApiResource::erase::<Ingress>(&()), namespace, &name, &json!({ "tls": [tls] }));
-        self.ingresses.push(item(&ingress));
     }
 
     pub fn publish(self, collections: &Collections) {
@@ -98,9 +84,6 @@ impl Configuration {
             collections.publish_as(&resource(kind), []);
         }
         collections.publish::<ConfigMap>([]);
-
-        collections.publish::<Ingress>(self.ingresses);
-        collections.publish::<IngressClass>([]);
         collections.publish::<Node>([]);
     }
 }
@@ -118,38 +101,4 @@ fn to_router(route: &Route) -> Value {
 
     let middlewares: Vec<_> = names.into_iter().map(|name| json!({ "name": name })).collect();
     json!({ "match": route.rule(), "priority": route.priority(), "middlewares": middlewares, "services": services })
-}
-
-/// Closes a route that needs more than an Ingress can express.
-fn to_ingress(name: &str, route: &Route) -> DynamicObject {
-    let plain =
-        route.forward().filter(|forward| forward.middlewares.is_empty() && route.conditions.is_empty());
-    let service = plain.map_or_else(ServiceRef::unavailable, |forward| forward.services[0].clone());
-    let port = match &service.port {
-        IntOrString::Int(number) => json!({ "number": number }),
-        IntOrString::String(name) => json!({ "name": name }),
-    };
-
-    let backend = json!({ "service": { "name": service.name, "port": port } });
-    let path = json!({ "path": route.path.text(), "pathType": "ImplementationSpecific", "backend": backend });
-    let rule =
-        json!({ "host": (route.host != ANY_HOST).then_some(&route.host), "http": { "paths": [path] } });
-    let mut ingress =
-        object(&ApiResource::erase::<Ingress>(&()), &service.namespace, name, &json!({ "rules": [rule] }));
-
-    let matcher = match route.path {
-        PathMatch::Exact(_) => "Path",
-        PathMatch::Prefix(_) => "PathPrefix",
-        PathMatch::Regex(_) => "PathRegexp",
-    };
-    let priority = route.priority().to_string();
-    let options = [
-        (ENTRY_POINTS_ANNOTATION, route.entry_point.as_str()),
-        (MATCHER_ANNOTATION, matcher),
-        (PRIORITY_ANNOTATION, &priority),
-    ];
-    let options = options.into_iter().chain(plain.is_none().then_some((MIDDLEWARES_ANNOTATION, NOT_FOUND)));
-    ingress.metadata.annotations =
-        Some(options.map(|(key, value)| (key.to_owned(), value.to_owned())).collect());
-    ingress
 }

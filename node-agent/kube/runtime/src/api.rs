@@ -27,13 +27,12 @@ use tower::util::MapResponseLayer;
 use crate::controller::list_with;
 use crate::tls::Reloading;
 
-/// A kubelet cannot give its Node these labels. During an upgrade from 0.1.0, a public agent has only the second.
-const INGRESS_LABELS: [&str; 2] =
-    ["node-restriction.kubernetes.io/castrum-ingress", "node-role.kubernetes.io/public-agent"];
+/// A kubelet cannot give its Node this label.
+const INGRESS_LABEL: &str = "node-restriction.kubernetes.io/castrum-ingress";
 
 /// Whether the node accepts outside traffic.
 pub fn is_ingress(node: &Node) -> bool {
-    node.metadata.labels.iter().flatten().any(|(key, _)| INGRESS_LABELS.contains(&key.as_str()))
+    node.labels().contains_key(INGRESS_LABEL)
 }
 
 /// Creates a client from the file in `$KUBECONFIG`. Sends no request.

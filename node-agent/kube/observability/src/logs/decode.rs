@@ -1,6 +1,6 @@
 //! Turns the lines that a forwarder sends into the lines that their programs wrote. All input is untrusted.
 //!
-//! A forwarder sends one [`Sent`] per line, as JSON. Those of version 0.1.0 send `TIME SOURCE MESSAGE`.
+//! A forwarder sends one [`Sent`] per line, as JSON.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -30,10 +30,8 @@ struct Sent {
 }
 
 impl Sent {
-    fn parse(line: &[u8]) -> Option<Self> {
-        if line.starts_with(b"{") {
-            return serde_json::from_slice(line).ok();
-        }
+    /// Reads `TIME SOURCE MESSAGE`.
+    fn from_words(line: &[u8]) -> Option<Self> {
         let ([time, source], message) = split_words(line)?;
         Some(Self { time: time.parse().ok()?, source: source.to_owned(), message: message.to_vec() })
     }
@@ -143,7 +141,21 @@ pub struct Decoder {
 impl Decoder {
     /// Ignores heartbeats and malformed lines.
     pub fn push(&mut self, line: &[u8], now: Timestamp) {
-        let Some(Sent { time, source, message }) = Sent::parse(line) else { return };
+        if let Ok(sent) = serde_json::from_slice(line) {
+            self.accept(sent, now);
+        }
+    }
+
+    /// Reads a line of a file that lies directly in a node's directory: JSON as sent, or `TIME SOURCE MESSAGE`.
+    pub fn push_stored(&mut self, line: &[u8], now: Timestamp) {
+        if line.starts_with(b"{") {
+            self.push(line, now);
+        } else if let Some(sent) = Sent::from_words(line) {
+            self.accept(sent, now);
+        }
+    }
+
+    fn accept(&mut self, Sent { time, source, message }: Sent, now: Timestamp) {
         if let Some(file) = source.strip_prefix("/var/log/pods/") {
             self.push_piece(file, &message, now);
         } else if let Some(source) = Source::parse(source) {
@@ -237,6 +249,10 @@ mod tests {
         decoder.finish()
     }
 
+    fn sent(time: &str, source: &str, message: &str) -> Vec<u8> {
+        serde_json::json!({ "time": time, "source": source, "message": message }).to_string().into_bytes()
+    }
+
     fn piece(restarts: u32, stream_and_tag: &str, text: &[u8]) -> Vec<u8> {
         let file = format!("/var/log/pods/shop_web_1234/main/{restarts}.log");
         let start = format!(r#"{{"time":"{TIME}","source":"{file}","message":"{TIME} {stream_and_tag} "#);
@@ -260,7 +276,7 @@ mod tests {
 
     #[test]
     fn repeated_lines_get_increasing_times_and_none_lies_in_the_future() {
-        let line = |time| format!("{time} kubelet same").into_bytes();
+        let line = |time| sent(time, "kubelet", "same");
         let entries = decode(&[line(TIME), line(TIME), line("9999-01-01T00:00:00Z")]);
 
         let start: Timestamp = TIME.parse().unwrap();
@@ -271,8 +287,7 @@ mod tests {
 
     #[test]
     fn source_cannot_leave_the_directory_of_its_node() {
-        let count =
-            |source: &str| decode(&[format!("{TIME} {source} {TIME} stdout F text").into_bytes()]).len();
+        let count = |source: &str| decode(&[sent(TIME, source, &format!("{TIME} stdout F text"))]).len();
         for source in ["user@1.service", "pod/a/b.c/d", "/var/log/pods/a_b_1/c/0.log"] {
             assert_eq!(count(source), 1, "{source}");
         }

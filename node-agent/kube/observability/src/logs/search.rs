@@ -41,7 +41,7 @@ pub struct Search {
 struct LogFile {
     path: PathBuf,
     node: String,
-    /// Empty for a file of version 0.1.0, which has all sources.
+    /// Empty for a file directly in a node's directory, which has all sources.
     source: String,
     /// No line of the file is later.
     modified: Timestamp,
@@ -156,7 +156,7 @@ impl Search {
         };
         let mut decoder = Decoder::default();
         for line in lines.filter(may_be_selected) {
-            decoder.push(line, file.modified);
+            decoder.push_stored(line, file.modified);
         }
 
         let selected = decoder.finish().into_iter().filter(|entry| is_selected(&entry.source));

@@ -3,7 +3,8 @@
 //! A container's source is `pod/NAMESPACE/POD/CONTAINER`. Pruning descends into the largest directory at each level, so a
 //! noisy node, namespace, pod or container loses its own oldest lines before any of its siblings does.
 //!
-//! Version 0.1.0 wrote the forwarders' lines directly into `NODE/`. Those files are searched and pruned like the others.
+//! An upgraded cluster may also have files directly in `NODE/`, with the lines of all sources as they were sent. Those are
+//! searched and pruned like the others.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -224,7 +225,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Deletes from the largest subdirectory. Only a node's directory also has files, from version 0.1.0, and those
+    /// Deletes from the largest subdirectory. Only a node's directory can also have files, and those
     /// count as one more subdirectory.
     fn delete_one_file(&mut self) -> io::Result<()> {
         let own_bytes: u64 = self.files.iter().map(|file| file.bytes).sum();
@@ -274,10 +275,14 @@ pub mod tests {
         Store::new(root.to_owned(), Duration::from_hours(1), LIMIT)
     }
 
+    fn sent(time: Timestamp, source: &str, message: &str) -> Vec<u8> {
+        serde_json::json!({ "time": time, "source": source, "message": message }).to_string().into_bytes()
+    }
+
     pub fn log(store: &mut Store, node: &str, source: &str, message: &str) {
         let now = Timestamp::now();
         let mut decoder = Decoder::default();
-        decoder.push(format!("{now} {source} {message}").as_bytes(), now);
+        decoder.push(&sent(now, source, message), now);
         store.append(&node.parse().unwrap(), decoder.finish());
     }
 
@@ -289,7 +294,7 @@ pub mod tests {
         let written = Timestamp::from_second(now.as_second() - 60).unwrap();
         for time in [written, written - Duration::from_secs(1)] {
             let mut decoder = Decoder::default();
-            decoder.push(format!("{time} kubelet late").as_bytes(), now);
+            decoder.push(&sent(time, "kubelet", "late"), now);
             store.append(&"agents-1".parse().unwrap(), decoder.finish());
         }
 
