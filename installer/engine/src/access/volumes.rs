@@ -208,7 +208,7 @@ impl Mover<'_> {
 /// The activity of a move, or the cause of its failure.
 pub(crate) fn describe(volume_move: &VolumeMove) -> String {
     let MoveSpec { source, target, .. } = &volume_move.spec;
-    let status = &volume_move.status;
+    let status = volume_move.status();
     let message = status.progress.message.as_deref().map(clean);
     let activity = match volume_move.stage() {
         MoveStage::Pending => "waiting for the masters".to_owned(),

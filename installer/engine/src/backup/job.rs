@@ -97,19 +97,19 @@ impl BackupRunner<'_> {
             match observed {
                 Ok((None, _)) => return Err(Error::other(format!("the job {name} was cancelled"))),
                 Ok((Some(job), holder)) => {
-                    self.notifier.note(&progress_text(&reported, &job.status));
-                    if job.status.stage == JobStage::Failed
+                    self.notifier.note(&progress_text(&reported, job.status()));
+                    if job.status().stage == JobStage::Failed
                         && let Some(error) = &server.error
                     {
                         let cause = error.summary();
                         self.notifier
                             .note(&format!("warning: the connection to the controller failed: {cause}\n"));
                     }
-                    if job.status.stage.has_ended() {
+                    if job.status().stage.has_ended() {
                         return Ok(job);
                     }
 
-                    reported = job.status;
+                    reported = job.status.unwrap_or_default();
                     if holder != leader {
                         leader = holder;
                         renewed_at = Instant::now();
@@ -204,7 +204,9 @@ impl BackupRunner<'_> {
         let Some(name) = self.current_job.take() else { return };
         let cancel = async {
             let cluster = kubernetes(self.context).await?;
-            let status = backups::job(&cluster.client, &name).await?.map_or_default(|job| job.status);
+            let status = backups::job(&cluster.client, &name)
+                .await?
+                .map_or_default(|job| job.status.unwrap_or_default());
 
             // Cancelling releases the held claims, which may be empty.
             let is_safe = status.stage <= JobStage::Running && status.held.is_empty();

@@ -188,14 +188,18 @@ impl<'a> BackupRunner<'a> {
     /// Waits for the restores that an interrupted command has left running, and returns the subjects that they restore.
     pub(crate) async fn await_restores(&self) -> Result<BTreeSet<String>, Error> {
         let mut jobs = backups::jobs(&kubernetes(self.context).await?.client).await?;
-        jobs.retain(|job| matches!(job.spec.task, JobTask::Restore { .. }) && !job.status.stage.has_ended());
+        jobs.retain(|job| {
+            matches!(job.spec.task, JobTask::Restore { .. }) && !job.status().stage.has_ended()
+        });
 
         let mut restored = BTreeSet::new();
         for job in jobs {
             self.notifier.note(&format!("waiting for the earlier job {}\n", job.name()));
             let Ok(ended) = Box::pin(self.follow(job.name(), false)).await else { continue };
-            if ended.status.stage == JobStage::Succeeded {
-                restored.extend(ended.status.results.into_iter().map(|result| result.subject));
+            if ended.status().stage == JobStage::Succeeded {
+                restored.extend(
+                    ended.status.unwrap_or_default().results.into_iter().map(|result| result.subject),
+                );
             }
         }
         Ok(restored)
@@ -240,7 +244,8 @@ impl<'a> BackupRunner<'a> {
         };
 
         outcomes.failures.extend(job_failures(&job));
-        let results: Vec<_> = job.status.results.into_iter().map(|result| result.outcome).collect();
+        let results: Vec<_> =
+            job.status.unwrap_or_default().results.into_iter().map(|result| result.outcome).collect();
         for result in &results {
             if let Outcome::Created { backup } | Outcome::Tested { backup } = result {
                 outcomes.push(Box::pin(store.get(backup)).await.map_err(Error::from));
@@ -267,7 +272,7 @@ fn require_restored(backup: &Backup) -> Result<(), Error> {
 
 /// The failures of a job that has ended.
 fn job_failures(job: &BackupJob) -> Vec<Error> {
-    let status = &job.status;
+    let status = job.status();
     let mut failures = Vec::new();
     for JobResult { subject, outcome } in &status.results {
         if let Outcome::Failed { message } = outcome {

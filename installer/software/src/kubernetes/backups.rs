@@ -5,11 +5,10 @@ use castrum_kube_api::backups::{
 };
 use castrum_kube_api::keys::SYSTEM_NAMESPACE;
 use castrum_model::names::NodeName;
-use k8s_openapi::Resource as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::Client;
+use kube::{Client, CustomResourceExt as _, Resource as _};
 use serde_json::json;
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta};
@@ -33,8 +32,7 @@ pub async fn leader(client: &Client) -> Result<Option<Leader>, Error> {
 
 /// Whether the API serves the kind `BackupJob`.
 pub async fn accepts_jobs(client: &Client) -> Result<bool, Error> {
-    let name = format!("{}.{}", BackupJob::URL_PATH_SEGMENT, BackupJob::GROUP);
-    Ok(client.all::<Meta<CustomResourceDefinition>>().find(&name).await?.is_some())
+    Ok(client.all::<Meta<CustomResourceDefinition>>().find(BackupJob::crd_name()).await?.is_some())
 }
 
 pub async fn jobs(client: &Client) -> Result<Vec<BackupJob>, Error> {
@@ -48,8 +46,8 @@ pub async fn job(client: &Client, name: &str) -> Result<Option<BackupJob>, Error
 /// Returns `None` if the API does not serve the kind.
 pub async fn create_job(client: &Client, name: &str, spec: &JobSpec) -> Result<Option<BackupJob>, Error> {
     let object = json!({
-        "apiVersion": BackupJob::API_VERSION,
-        "kind": BackupJob::KIND,
+        "apiVersion": BackupJob::api_version(&()),
+        "kind": BackupJob::kind(&()),
         "metadata": { "name": name },
         "spec": spec,
     });

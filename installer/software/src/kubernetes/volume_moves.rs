@@ -6,11 +6,10 @@ use castrum_kube_api::keys::{DISK_ANNOTATION, NODE_LABEL, VOLUME_LABEL_PREFIX};
 use castrum_kube_api::moves::{MoveSpec, VolumeMove};
 use castrum_model::names::NodeName;
 use castrum_provider::poll::Poller;
-use k8s_openapi::Resource as _;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::jiff;
-use kube::Client;
 use kube::api::{Patch, PatchParams};
+use kube::{Client, Resource as _};
 use serde_json::json;
 
 use super::POLL_INTERVAL;
@@ -33,8 +32,8 @@ pub async fn get(client: &Client, name: &str) -> Result<Option<VolumeMove>, Erro
 pub async fn create(client: &Client, spec: &MoveSpec) -> Result<VolumeMove, Error> {
     let name = format!("{}-{:x}", spec.source, jiff::Timestamp::now().as_millisecond());
     let object = json!({
-        "apiVersion": VolumeMove::API_VERSION,
-        "kind": VolumeMove::KIND,
+        "apiVersion": VolumeMove::api_version(&()),
+        "kind": VolumeMove::kind(&()),
         "metadata": { "name": name },
         "spec": spec,
     });

@@ -2,13 +2,16 @@
 //!
 //! The CLI creates a job and follows it. The master that has the Lease carries it out, and its successor continues it.
 
+use std::sync::LazyLock;
+
 use castrum_model::backup::{BackupReason, BackupSubject};
 use castrum_model::names::{ClusterId, NodeName, Timestamp};
 use castrum_model::volumes::ClaimName;
-use k8s_openapi::ClusterResourceScope;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::schema::{ClaimSchema, structural};
 
 /// The Lease in the system namespace. Its holder is Castrum's name for a master.
 pub const LEASE: &str = "backup-controller";
@@ -29,53 +32,44 @@ pub const CHECK_ANNOTATION: &str = "castrum.internal/backup-check";
 /// On a claim or its pod: the container whose image runs the check. The default is the first that mounts the claim.
 pub const CHECK_CONTAINER_ANNOTATION: &str = "castrum.internal/backup-check-container";
 
-/// Deleting the object cancels the job.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct BackupJob {
-    pub metadata: ObjectMeta,
-    pub spec: JobSpec,
-    #[serde(default)]
-    pub status: JobStatus,
-}
-
 impl BackupJob {
     pub fn name(&self) -> &str {
         self.metadata.name.as_deref().unwrap_or_default()
     }
-}
 
-impl k8s_openapi::Resource for BackupJob {
-    const API_VERSION: &str = "castrum.internal/v1";
-    const GROUP: &str = "castrum.internal";
-    const KIND: &str = "BackupJob";
-    const VERSION: &str = "v1";
-    const URL_PATH_SEGMENT: &str = "backupjobs";
-    type Scope = ClusterResourceScope;
-}
-
-impl k8s_openapi::Metadata for BackupJob {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
+    /// The default until a controller has written a status.
+    pub fn status(&self) -> &JobStatus {
+        static UNWRITTEN: LazyLock<JobStatus> = LazyLock::new(JobStatus::default);
+        self.status.as_ref().unwrap_or(&UNWRITTEN)
     }
 }
 
 /// The immutable `spec` of a `BackupJob`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, CustomResource)]
+#[expect(clippy::duplicated_attributes, reason = "several columns have the same type")]
+#[kube(
+    group = "castrum.internal",
+    version = "v1",
+    kind = "BackupJob",
+    status = "JobStatus",
+    derive = "PartialEq",
+    doc = "Creates, tests, restores or deletes backups. Deleting the object cancels the job.",
+    printcolumn(name = "Task", type_ = "string", json_path = ".spec.task.kind"),
+    printcolumn(name = "Stage", type_ = "string", json_path = ".status.stage"),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+    printcolumn(name = "Message", type_ = "string", json_path = ".status.message")
+)]
+#[schemars(transform = structural, extend("x-kubernetes-validations" = [{ "rule": "self == oldSelf", "message": "the spec is immutable" }]))]
 #[serde(rename_all = "camelCase")]
 pub struct JobSpec {
     pub store: JobStore,
     pub task: JobTask,
     /// How long a pod may take to stop, or to start.
+    #[schemars(range(max = u32::MAX))]
     pub timeout_seconds: u32,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum JobStore {
     /// The bucket of the blueprint's `backup` section.
     Bucket,
@@ -83,11 +77,15 @@ pub enum JobStore {
     Attached,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all_fields = "camelCase")]
 pub enum JobTask {
     /// Backs up these claims and those that share pods with them. `None` selects all claims and the images.
-    Create { claims: Option<Vec<ClaimName>>, reason: BackupReason },
+    Create {
+        #[schemars(with = "Option<Vec<ClaimSchema>>")]
+        claims: Option<Vec<ClaimName>>,
+        reason: BackupReason,
+    },
     /// Restores these backups as a test.
     Verify { backups: Vec<String> },
     Restore {
@@ -95,30 +93,40 @@ pub enum JobTask {
         /// Whether the data that is replaced is backed up first.
         save_first: bool,
         /// The other cluster that has taken the backups.
+        #[schemars(pattern("^[0-9a-f]{12}$"))]
         from_cluster: Option<ClusterId>,
     },
     /// Deletes these backups, and frees their space.
     Delete { backups: Vec<String> },
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind")]
 pub enum RestoreItem {
     /// Replaces the files of `target`, which is created if it does not exist.
-    Claim { backup: String, target: ClaimName },
+    Claim {
+        backup: String,
+        #[schemars(with = "ClaimSchema")]
+        target: ClaimName,
+    },
     /// Gives a lost local volume an empty directory.
-    Empty { target: ClaimName },
+    Empty {
+        #[schemars(with = "ClaimSchema")]
+        target: ClaimName,
+    },
     /// Adds the images that the registry lacks.
     Images { backup: String },
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
+#[schemars(transform = structural)]
 pub struct JobStatus {
     pub stage: JobStage,
     /// When the stage began, in Unix seconds.
     pub since: i64,
     /// The work in progress, or the cause of the failure.
+    #[schemars(with = "String")]
     pub message: Option<String>,
     /// How often a controller has resumed the job, after a restart or the loss of the Lease.
     pub interruptions: u32,
@@ -126,18 +134,22 @@ pub struct JobStatus {
     pub results: Vec<JobResult>,
     /// The claims that get neither pods nor backups. A failed restore keeps those that it has left empty or incomplete,
     /// until another restore of them succeeds or this job is deleted.
+    #[schemars(with = "Vec<ClaimSchema>")]
     pub held: Vec<ClaimName>,
     /// Those of `held` that a restore has created empty, has found recreated, or has begun to change.
+    #[schemars(with = "Vec<ClaimSchema>")]
     pub incomplete: Vec<ClaimName>,
     /// The claims whose volume this job has created, so that they have no data to save.
+    #[schemars(with = "Vec<ClaimSchema>")]
     pub created: Vec<ClaimName>,
     /// The local volumes beside which a restore has put its files.
     pub staged: Vec<StagedVolume>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct StagedVolume {
+    #[schemars(with = "ClaimSchema")]
     pub claim: ClaimName,
     /// The name of the `PersistentVolume`.
     pub volume: String,
@@ -147,7 +159,7 @@ pub struct StagedVolume {
 }
 
 /// The stages of a job, in order. Only a restore has those between `Running` and `Succeeded`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub enum JobStage {
     #[default]
     Pending,
@@ -169,14 +181,14 @@ impl JobStage {
 }
 
 /// The outcome for one subject.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct JobResult {
     /// `NAMESPACE/CLAIM`, `images`, or the name of a component.
     pub subject: String,
     pub outcome: Outcome,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind")]
 pub enum Outcome {
     Created {

@@ -18,5 +18,6 @@ pub mod pulls;
 pub mod quantity;
 pub mod requests;
 pub mod scheduling;
+mod schema;
 pub mod tolerant;
 pub mod volumes;

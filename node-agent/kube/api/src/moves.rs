@@ -1,26 +1,29 @@
 //! The custom resource `VolumeMove`. The CLI creates one, and `castrum-kube` carries it out.
 
+use std::sync::LazyLock;
+
 use castrum_model::names::NodeName;
-use k8s_openapi::ClusterResourceScope;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct VolumeMove {
-    pub metadata: ObjectMeta,
-    pub spec: MoveSpec,
-    #[serde(default)]
-    pub status: MoveStatus,
-}
+use crate::schema::structural;
+
+const NODE_PATTERN: &str = "^[a-z]([a-z0-9-]*[a-z0-9])?$";
 
 impl VolumeMove {
     pub fn name(&self) -> &str {
         self.metadata.name.as_deref().unwrap_or_default()
     }
 
+    /// The default until a master has written a status.
+    pub fn status(&self) -> &MoveStatus {
+        static UNWRITTEN: LazyLock<MoveStatus> = LazyLock::new(MoveStatus::default);
+        self.status.as_ref().unwrap_or(&UNWRITTEN)
+    }
+
     pub fn stage(&self) -> MoveStage {
-        self.status.progress.stage
+        self.status().progress.stage
     }
 
     pub fn is_moving(&self, volume: &str) -> bool {
@@ -28,42 +31,43 @@ impl VolumeMove {
     }
 }
 
-impl k8s_openapi::Resource for VolumeMove {
-    const API_VERSION: &str = "castrum.internal/v1";
-    const GROUP: &str = "castrum.internal";
-    const KIND: &str = "VolumeMove";
-    const VERSION: &str = "v1";
-    const URL_PATH_SEGMENT: &str = "volumemoves";
-    type Scope = ClusterResourceScope;
-}
-
-impl k8s_openapi::Metadata for VolumeMove {
-    type Ty = ObjectMeta;
-
-    fn metadata(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn metadata_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
-    }
-}
-
 /// The immutable `spec` of a `VolumeMove`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, CustomResource)]
+#[expect(clippy::duplicated_attributes, reason = "several columns have the same type")]
+#[kube(
+    group = "castrum.internal",
+    version = "v1",
+    kind = "VolumeMove",
+    status = "MoveStatus",
+    derive = "PartialEq",
+    doc = "Moves local volumes to another node. Deleting the object cancels the move.",
+    printcolumn(name = "Source", type_ = "string", json_path = ".spec.source"),
+    printcolumn(name = "Target", type_ = "string", json_path = ".spec.target"),
+    printcolumn(name = "Stage", type_ = "string", json_path = ".status.progress.stage"),
+    printcolumn(name = "Message", type_ = "string", json_path = ".status.progress.message")
+)]
+#[schemars(transform = structural, extend("x-kubernetes-validations" = [
+    { "rule": "self == oldSelf", "message": "the spec is immutable" },
+    { "rule": "self.source != self.target", "message": "the source and the target must differ" },
+]))]
 #[serde(rename_all = "camelCase")]
 pub struct MoveSpec {
     /// The names of the `PersistentVolume`s.
+    #[schemars(length(min = 1), inner(pattern("^pvc-[a-z0-9-]+$")))]
     pub volumes: Vec<String>,
+    #[schemars(length(max = 40), pattern(NODE_PATTERN))]
     pub source: NodeName,
+    #[schemars(length(max = 40), pattern(NODE_PATTERN))]
     pub target: NodeName,
     /// How long a disruption budget may block the move, and how long the pods may then take to stop.
+    #[schemars(range(max = u32::MAX))]
     pub timeout_seconds: u32,
 }
 
 /// The `status` of a `VolumeMove`. An admission policy lets each node write only its own report.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
+#[schemars(transform = structural)]
 pub struct MoveStatus {
     pub progress: MoveProgress,
     pub source: NodeReport,
@@ -71,7 +75,7 @@ pub struct MoveStatus {
 }
 
 /// The part of the status that the masters write.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct MoveProgress {
     pub stage: MoveStage,
@@ -80,20 +84,26 @@ pub struct MoveProgress {
     /// How many pods must be ready again before the source is deleted.
     pub ready_pods: usize,
     /// Why the move waits, or why it has failed.
+    #[schemars(with = "String")]
     pub message: Option<String>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeReport {
     /// The last stage in which the node has done its part.
+    #[schemars(with = "MoveStage")]
     pub finished: Option<MoveStage>,
+    #[schemars(with = "String")]
     pub error: Option<String>,
     /// The IP address of the node's volume server.
+    #[schemars(with = "String")]
     pub address: Option<String>,
     /// The kind of disk that the target has chosen: `root` or `data`.
+    #[schemars(with = "String", extend("enum" = ["root", "data"]))]
     pub disk: Option<String>,
     /// The progress of the target's running copy.
+    #[schemars(with = "u64")]
     pub copied_bytes: Option<u64>,
 }
 

@@ -64,8 +64,8 @@ fn backup_jobs_stay_readable_in_each_stage() {
         for object in sample.json("backup-jobs.json").as_array().expect("a list") {
             let job = BackupJob::deserialize(object).expect("a job");
             assert_eq!(job.spec, parse_whole::<JobSpec>(&object["spec"]));
-            assert_eq!(job.status, parse_whole::<JobStatus>(&object["status"]));
-            stages.push(job.status.stage);
+            assert_eq!(*job.status(), parse_whole::<JobStatus>(&object["status"]));
+            stages.push(job.status().stage);
         }
         assert!(stages.contains(&JobStage::Switching) && stages.contains(&JobStage::Succeeded), "{stages:?}");
     }
@@ -78,7 +78,7 @@ fn volume_moves_stay_readable_in_each_stage() {
         for object in sample.json("volume-moves.json").as_array().expect("a list") {
             let moved = VolumeMove::deserialize(object).expect("a move");
             assert_eq!(moved.spec, parse_whole::<MoveSpec>(&object["spec"]));
-            assert_eq!(moved.status, parse_whole::<MoveStatus>(&object["status"]));
+            assert_eq!(*moved.status(), parse_whole::<MoveStatus>(&object["status"]));
             stages.push(moved.stage());
         }
         assert!(

@@ -76,7 +76,7 @@ pub async fn cancel_backup_jobs(
         }
     }
 
-    jobs.retain(|job| !job.status.stage.has_ended() || !job.status.held.is_empty());
+    jobs.retain(|job| !job.status().stage.has_ended() || !job.status().held.is_empty());
     if jobs.is_empty() {
         frontend.note("there is no backup job to cancel\n");
         return Ok(false);
@@ -104,7 +104,7 @@ pub async fn cancel_backup_jobs(
 
 fn describe_cancellation(job: &BackupJob) -> String {
     let name = job.name();
-    let claims = job.status.held.iter().join(", ");
+    let claims = job.status().held.iter().join(", ");
     if claims.is_empty() {
         return format!("This cancels the job {name}.");
     }

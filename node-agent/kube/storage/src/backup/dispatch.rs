@@ -87,7 +87,7 @@ async fn dispatch(cluster: &Rc<Cluster>, controller: &Controller, cache: &Cache<
 }
 
 fn needs_visit(job: &BackupJob, now: i64) -> bool {
-    let status = &job.status;
+    let status = job.status();
     if !status.stage.has_ended() || needs_abort(status, is_deleted(job)) {
         return true;
     }

@@ -47,7 +47,7 @@ impl Job {
     pub fn new(cluster: Rc<Cluster>, object: BackupJob) -> Self {
         Self {
             cluster,
-            status: RefCell::new(object.status.clone()),
+            status: RefCell::new(object.status().clone()),
             object,
             writing: Mutex::new(()),
             unpublished_progress: Cell::new(None),

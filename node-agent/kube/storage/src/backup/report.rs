@@ -67,12 +67,12 @@ pub fn problem(kind: ProblemKind, subject: &impl Display, message: &str) -> Back
 
 pub fn unfinished_restores(jobs: &[BackupJob]) -> Vec<BackupProblem> {
     let mut problems = Vec::new();
-    for job in jobs.iter().filter(|job| job.status.stage.has_ended()) {
+    for job in jobs.iter().filter(|job| job.status().stage.has_ended()) {
         let message = format!(
             "its restore has failed, so it gets neither pods nor backups; restore it again, or run `castrum backup cancel {}`",
             job.name()
         );
-        for claim in &job.status.incomplete {
+        for claim in &job.status().incomplete {
             problems.push(problem(ProblemKind::RestoreUnfinished, claim, &message));
         }
     }

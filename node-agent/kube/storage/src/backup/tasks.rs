@@ -59,8 +59,8 @@ async fn create(
 ) -> Result<()> {
     let client = &operation.cluster.client;
     operation.store.check_epoch().await?;
-    let ended = holds::jobs(client).await?.into_iter().filter(|other| other.status.stage.has_ended());
-    let held = ended.flat_map(|other| other.status.held).collect_vec();
+    let ended = holds::jobs(client).await?.into_iter().filter(|other| other.status().stage.has_ended());
+    let held = ended.flat_map(|other| other.status.unwrap_or_default().held).collect_vec();
 
     let (mut selected, remarks) = select(Box::pin(claims::list(client)).await?, named, &held);
     job.record_all(remarks).await?;

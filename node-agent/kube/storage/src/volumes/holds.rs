@@ -9,7 +9,7 @@ use kube::{Api, Client};
 
 /// The held claims of each job. The cache cannot be listed in a cluster without the `BackupJob` resource.
 pub(super) fn watch(controller: &Controller, client: &Client) -> Cache<Vec<ClaimName>> {
-    controller.watch(Api::all(client.clone()), "", |job: &BackupJob| Some(job.status.held.clone()))
+    controller.watch(Api::all(client.clone()), "", |job: &BackupJob| Some(job.status().held.clone()))
 }
 
 /// Reads the jobs from the API. There are none while backups are disabled, or until an upgrade has installed the
@@ -23,7 +23,7 @@ pub async fn jobs(client: &Client) -> Result<Vec<BackupJob>> {
 }
 
 pub async fn held_claims(client: &Client) -> Result<Vec<ClaimName>> {
-    Ok(jobs(client).await?.into_iter().flat_map(|job| job.status.held).collect())
+    Ok(jobs(client).await?.into_iter().flat_map(|job| job.status.unwrap_or_default().held).collect())
 }
 
 pub(super) fn remove_held(volumes: &mut Vec<Volume>, held: &[ClaimName]) {
@@ -40,5 +40,5 @@ pub fn target(item: &RestoreItem) -> Option<&ClaimName> {
 
 pub(super) fn is_restoring(job: &BackupJob, claim: &ClaimName) -> bool {
     let JobTask::Restore { items, .. } = &job.spec.task else { return false };
-    !job.status.stage.has_ended() && items.iter().any(|item| target(item) == Some(claim))
+    !job.status().stage.has_ended() && items.iter().any(|item| target(item) == Some(claim))
 }

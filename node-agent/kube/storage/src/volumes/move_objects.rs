@@ -23,7 +23,7 @@ pub async fn unfinished(client: &Client) -> Result<Vec<VolumeMove>> {
 /// Whether no Node may have the volume's label, so that its pods stay pending.
 pub(super) fn blocks_scheduling(current: &VolumeMove, volume: &Volume) -> bool {
     let has_arrived = volume.node == current.spec.target.as_str()
-        && current.status.target.finished == Some(MoveStage::Starting);
+        && current.status().target.finished == Some(MoveStage::Starting);
     let is_unmounted = match current.stage() {
         MoveStage::Stopping | MoveStage::Verifying => true,
         MoveStage::Starting => !has_arrived,

@@ -125,8 +125,8 @@ pub async fn release_restored(cluster: &Cluster, job: &Job, restored: &[ClaimNam
 async fn release_in_ended_jobs(client: &Client, restored: &[ClaimName]) -> Result<()> {
     let api = Api::<BackupJob>::all(client.clone());
     for other in list(api.clone()).await? {
-        let kept: Vec<_> = other.status.held.iter().filter(|claim| !restored.contains(claim)).collect();
-        if other.status.stage.has_ended() && kept.len() < other.status.held.len() {
+        let kept: Vec<_> = other.status().held.iter().filter(|claim| !restored.contains(claim)).collect();
+        if other.status().stage.has_ended() && kept.len() < other.status().held.len() {
             merge_status(&api, &other, &json!({ "held": kept, "incomplete": kept })).await?;
         }
     }
@@ -158,7 +158,7 @@ pub async fn reconcile_holds(cluster: &Cluster) -> Result<()> {
 
     let mut desired: BTreeMap<String, BTreeSet<String>> =
         labeled.iter().map(|namespace| (namespace.name_any(), BTreeSet::new())).collect();
-    for name in jobs.iter().flat_map(|job| &job.status.held) {
+    for name in jobs.iter().flat_map(|job| &job.status().held) {
         let is_local = match Box::pin(claims::get(client, name)).await? {
             Some(claim) => provision::is_local(client, &claim).await?,
             None => false,

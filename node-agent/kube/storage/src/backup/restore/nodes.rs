@@ -105,8 +105,8 @@ pub async fn place(
 async fn observe(cluster: &Cluster, demand: &Demand) -> Result<Snapshot> {
     let client = &cluster.client;
     let nodes = list(Api::<Node>::all(client.clone())).await?;
-    let running = holds::jobs(client).await?.into_iter().filter(|job| !job.status.stage.has_ended());
-    let staged: Vec<_> = running.flat_map(|job| job.status.staged).collect();
+    let running = holds::jobs(client).await?.into_iter().filter(|job| !job.status().stage.has_ended());
+    let staged: Vec<_> = running.flat_map(|job| job.status.unwrap_or_default().staged).collect();
 
     let named = nodes.iter().filter_map(|node| Some((castrum_name(node)?, node)));
     let answers =

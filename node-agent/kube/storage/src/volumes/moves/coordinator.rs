@@ -36,7 +36,7 @@ const POLLING_SECONDS: i64 = 180;
 pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMove) -> Result<()> {
     let now = jiff::Timestamp::now().as_second();
     let stage = cached.stage();
-    let age = now - cached.status.progress.since;
+    let age = now - cached.status().progress.since;
     let api = Api::<VolumeMove>::all(client.clone());
     if (stage == MoveStage::Pending || stage.has_ended())
         && let Some(patch) = MergePatch::finalizer(cached, FINALIZER, !stage.has_ended())
@@ -95,8 +95,8 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
         }
     }
 
-    let next = next_progress(&current.spec, &current.status, &observed);
-    if next != current.status.progress {
+    let next = next_progress(&current.spec, current.status(), &observed);
+    if next != current.status().progress {
         tracing::info!(
             "move {}: {:?} {}",
             current.name_any(),
@@ -151,7 +151,7 @@ async fn assign_to_target(
     for volume in volumes {
         if volume.labels().get(NODE_LABEL).is_some_and(|node| node == volume_move.spec.source.as_str()) {
             let mut patch =
-                MergePatch::annotation(DISK_ANNOTATION, volume_move.status.target.disk.as_deref());
+                MergePatch::annotation(DISK_ANNOTATION, volume_move.status().target.disk.as_deref());
             patch.metadata.labels.insert(NODE_LABEL.to_owned(), Some(volume_move.spec.target.to_string()));
             patch.metadata.resource_version = volume.resource_version();
             ignore_race(patch.send(&api, &volume.name_any()).await)?;

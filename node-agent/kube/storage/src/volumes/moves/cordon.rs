@@ -17,14 +17,14 @@ use crate::volumes::move_objects::unfinished;
 
 /// `cordoned` has the nodes that are cordoned for a move. It and `cached` only select the nodes to read again.
 pub async fn reconcile(client: &Client, cordoned: &[NodeName], cached: &[VolumeMove]) -> Result<()> {
-    let blocked = cached.iter().filter(|other| is_blocked(&other.status.progress));
+    let blocked = cached.iter().filter(|other| is_blocked(&other.status().progress));
     let names: BTreeSet<_> = blocked.map(|other| &other.spec.source).chain(cordoned).collect();
 
     for name in names {
         // The Node is read before the moves, so a master that is behind cannot undo the patch of another.
         let Some(node) = find_node(client, name).await? else { continue };
         let moves = unfinished(client).await?.into_iter().filter(|other| other.spec.source == *name);
-        let outgoing: Vec<_> = moves.map(|other| other.status.progress).collect();
+        let outgoing: Vec<_> = moves.map(|other| other.status.unwrap_or_default().progress).collect();
         let Some(cordon) = cordon_change(&node, &outgoing) else { continue };
 
         let mut patch = MergePatch::annotation(CORDON_ANNOTATION, cordon.then_some(CORDONED_FOR_MOVE));

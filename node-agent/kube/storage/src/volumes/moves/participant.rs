@@ -105,7 +105,7 @@ impl<'a> Participant<'a> {
         Ok(settled_state(
             state,
             owner.as_deref() == Some(self.args.node.as_str()),
-            last.map(|last| &last.status),
+            last.map(VolumeMove::status),
         ))
     }
 
@@ -113,8 +113,8 @@ impl<'a> Participant<'a> {
         let stage = volume_move.stage();
         let Some(side) = self.side(volume_move) else { return Ok(()) };
         let (field, previous) = match side {
-            Side::Source => ("source", &volume_move.status.source),
-            Side::Target => ("target", &volume_move.status.target),
+            Side::Source => ("source", &volume_move.status().source),
+            Side::Target => ("target", &volume_move.status().target),
         };
         let copies = side == Side::Target && matches!(stage, MoveStage::Copying | MoveStage::Verifying);
         let has_work = copies || !copy_changes(side, stage).is_empty();
@@ -173,7 +173,7 @@ impl<'a> Participant<'a> {
         inventory: &Inventory,
         report: &mut NodeReport,
     ) -> Result<bool> {
-        let Some(source) = &volume_move.status.source.address else { return Ok(false) };
+        let Some(source) = &volume_move.status().source.address else { return Ok(false) };
         let Some(job) = self.jobs.get_mut(&job_key(volume_move)) else {
             let job = self.start_copy(volume_move, source, inventory)?;
             self.jobs.insert(job_key(volume_move), job);
