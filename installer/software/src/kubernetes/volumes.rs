@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
+use castrum_kube_api::claims::ends_with_pod;
 use castrum_kube_api::keys::{DISK_ANNOTATION, NODE_LABEL};
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
@@ -124,11 +125,6 @@ pub(super) fn claim_name(claim: &impl ResourceExt) -> ClaimName {
 
 fn is_ending(claim: &ClaimMeta) -> bool {
     claim.is_terminating() || ends_with_pod(claim)
-}
-
-/// A pod owns the claim of a generic ephemeral volume, and the claim that a `StatefulSet` deletes as it scales down.
-pub(super) fn ends_with_pod(claim: &impl ResourceExt) -> bool {
-    claim.owner_references().iter().any(|owner| owner.kind == "Pod")
 }
 
 async fn patch(client: &Client, volume: &str, label: Option<&str>, spec: Value) -> Result<(), Error> {

@@ -4,6 +4,7 @@
 
 pub mod access_rules;
 pub mod backups;
+pub mod claims;
 pub mod faults;
 pub mod hosts;
 pub mod https;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use castrum_kube_api::claims::{TEMPORARY_LABEL, TEMPORARY_PREFIX};
 use castrum_kube_runtime::api::{ignore_race, only};
 use castrum_kube_runtime::controller::list;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -15,7 +16,6 @@ use super::cluster::Cluster;
 use super::csi::{self, list_if_defined};
 use super::locks::Lock;
 use super::messages::explain;
-use super::temporary::{LABEL, NAME_PREFIX};
 use super::verify;
 
 /// The length of `Digest::short`.
@@ -73,7 +73,8 @@ fn is_retained_copy(volume: &PersistentVolume) -> bool {
     let Some(spec) = &volume.spec else { return false };
     let Some(claim) = &spec.claim_ref else { return false };
 
-    let suffix = claim.name.as_deref().and_then(|name| name.strip_prefix(NAME_PREFIX)).unwrap_or_default();
+    let suffix =
+        claim.name.as_deref().and_then(|name| name.strip_prefix(TEMPORARY_PREFIX)).unwrap_or_default();
     let is_ours = suffix.len() == SUFFIX_CHARS && suffix.bytes().all(|byte| byte.is_ascii_hexdigit());
     // A provisioner names a volume after its first claim.
     let is_new = claim.uid.as_deref().is_some_and(|uid| volume.name_any().ends_with(uid));
@@ -82,7 +83,7 @@ fn is_retained_copy(volume: &PersistentVolume) -> bool {
 
 async fn delete_garbage(cluster: &Cluster, kind: &ApiResource) -> Result<()> {
     let mut outcome = Ok(());
-    for object in list_if_defined(cluster, kind, &ListParams::default().labels(LABEL)).await? {
+    for object in list_if_defined(cluster, kind, &ListParams::default().labels(TEMPORARY_LABEL)).await? {
         if cluster.temporary.is_garbage(&object) && object.metadata.deletion_timestamp.is_none() {
             outcome = outcome.and(Box::pin(delete(cluster, kind, &object)).await);
         }

@@ -138,7 +138,7 @@ mod tests {
         let pods = "
 - {spec: {nodeName: a, nodeSelector: {disk: ssd}, tolerations: [{key: db}]}, status: {phase: Running}}
 - {spec: {nodeName: b}, status: {phase: Pending}}";
-        let mut claim = Claim::example("{}", pods);
+        let mut claim = claims::example("{}", pods);
         let spec = |claim: &Claim| helper_pod(claim, &ObjectMeta::default()).unwrap().spec.unwrap();
 
         assert_eq!(spec(&claim).node_name, None);

@@ -37,7 +37,7 @@ pub struct Operation<'a> {
 /// not tie the others together.
 pub fn groups(claims: Vec<Claim>) -> Vec<Vec<Claim>> {
     let (unreadable, readable): (Vec<_>, Vec<_>) =
-        claims.into_iter().partition(|claim| claim.obstacle().is_some());
+        claims.into_iter().partition(|claim| claim.obstacle_or_loss().is_some());
     let (live, frozen): (Vec<_>, Vec<_>) =
         readable.into_iter().partition(|claim| options::mode(claim) == BackupMode::Live);
     [frozen, live, unreadable].into_iter().flat_map(claims::connected).collect()
@@ -103,7 +103,7 @@ impl Operation<'_> {
         let current = claims::get(client, &claim.name).await?;
         let current = current.filter(|found| found.uid() == claim.uid()).context("the claim was deleted")?;
         // Only a permanent obstacle gets this hint, because a skipped claim returns empty after a loss.
-        if let Some(obstacle) = current.obstacle() {
+        if let Some(obstacle) = current.obstacle_or_loss() {
             let hint = format!("the annotation `{MODE_ANNOTATION}: skip` leaves a claim out of backups");
             bail!("its files cannot be read, because {obstacle}; {hint}");
         }
@@ -228,9 +228,9 @@ mod tests {
         let count = |mode: &str| {
             let shared = format!("metadata: {{annotations: {{{MODE_ANNOTATION}: {mode}}}}}");
             let claims = vec![
-                Claim::example("{}", &format!("[{first}]")),
-                Claim::example("{}", &format!("[{second}]")),
-                Claim::example(&shared, &format!("[{first}, {second}]")),
+                claims::example("{}", &format!("[{first}]")),
+                claims::example("{}", &format!("[{second}]")),
+                claims::example(&shared, &format!("[{first}, {second}]")),
             ];
             groups(claims).len()
         };

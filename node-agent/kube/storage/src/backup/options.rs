@@ -111,6 +111,7 @@ pub fn mistakes(claim: &Claim) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::claims;
 
     fn annotated(key: &str, value: &str) -> String {
         if value.is_empty() {
@@ -124,7 +125,7 @@ mod tests {
     fn mode_of_the_claim_precedes_the_safest_one_of_its_pods() {
         let read = |own: &str, pods: &[&str]| {
             let pods = pods.iter().map(|value| annotated(MODE_ANNOTATION, value)).join(",");
-            let claim = Claim::example(&annotated(MODE_ANNOTATION, own), &format!("[{pods}]"));
+            let claim = claims::example(&annotated(MODE_ANNOTATION, own), &format!("[{pods}]"));
             (mode(&claim), mistakes(&claim).is_some())
         };
 
@@ -139,7 +140,7 @@ mod tests {
     fn probes_shorten_the_pause_unless_the_owner_sets_it() {
         let millis = |value: &str, container: &str| {
             let pods = format!("- spec: {{containers: [{{{container}}}]}}");
-            max_pause(&[&Claim::example(&annotated(MAX_PAUSE_ANNOTATION, value), &pods)]).as_millis()
+            max_pause(&[&claims::example(&annotated(MAX_PAUSE_ANNOTATION, value), &pods)]).as_millis()
         };
 
         assert_eq!(millis("", "livenessProbe: {}, readinessProbe: {failureThreshold: 1}"), 10_000);

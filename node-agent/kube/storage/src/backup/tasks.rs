@@ -220,7 +220,7 @@ mod tests {
         let all =
             [("data", "p", "freeze"), ("wal", "p", "stop"), ("cache", "p", "skip"), ("other", "q", "freeze")];
         let all = all.map(|(name, pod, mode)| {
-            Claim::example(
+            claims::example(
                 &format!("metadata: {{name: {name}, annotations: {{{MODE_ANNOTATION}: {mode}}}}}\nstatus: {{phase: Bound}}"),
                 &format!("- {{metadata: {{uid: {pod}}}, spec: {{nodeName: a}}}}"),
             )

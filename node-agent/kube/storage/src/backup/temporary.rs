@@ -4,18 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use castrum_kube_api::claims::{TEMPORARY_LABEL, TEMPORARY_PREFIX, is_temporary};
 use castrum_model::names::Digest;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
 use tokio::sync::Notify;
-
-/// A tenant who gives an object this label and this prefix loses only that object.
-pub const LABEL: &str = "castrum.internal/volume-helper";
-pub const NAME_PREFIX: &str = "castrum-backup-";
-
-pub fn is_temporary(object: &impl ResourceExt) -> bool {
-    object.labels().contains_key(LABEL) && object.name_any().starts_with(NAME_PREFIX)
-}
 
 #[derive(Default)]
 pub struct TemporaryNames {
@@ -33,8 +26,10 @@ pub struct TemporaryName {
 impl TemporaryNames {
     pub fn reserve(self: &Rc<Self>) -> TemporaryName {
         self.count.set(self.count.get() + 1);
-        let name =
-            format!("{NAME_PREFIX}{}", Digest::of_json(&(castrum_backup::now(), self.count.get())).short());
+        let name = format!(
+            "{TEMPORARY_PREFIX}{}",
+            Digest::of_json(&(castrum_backup::now(), self.count.get())).short()
+        );
 
         self.reserved.borrow_mut().insert(name.clone());
         TemporaryName { names: Rc::clone(self), name }
@@ -56,7 +51,7 @@ impl TemporaryName {
     }
 
     pub fn metadata(&self) -> ObjectMeta {
-        let labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
+        let labels = Some([(TEMPORARY_LABEL.to_owned(), "true".to_owned())].into());
         ObjectMeta { name: Some(self.name.clone()), labels, ..ObjectMeta::default() }
     }
 }

@@ -227,6 +227,7 @@ mod tests {
     use castrum_kube_runtime::api::from_yaml;
 
     use super::*;
+    use crate::backup::claims;
 
     #[test]
     fn flood_of_labels_does_not_displace_the_release() {
@@ -244,7 +245,7 @@ mod tests {
         let previous: DataCheck = from_yaml(
             "{command: [check], image: db, has_user_namespace: false, supplemental_groups: [], limits: {}, mounts: []}",
         );
-        let is_kept = |pods| current_check(&Claim::example("{}", pods), Some(previous.clone())).is_some();
+        let is_kept = |pods| current_check(&claims::example("{}", pods), Some(previous.clone())).is_some();
 
         assert!(is_kept("[]") && is_kept("- status: {phase: Pending}"));
         assert!(!is_kept("- status: {phase: Running}"));

@@ -99,7 +99,7 @@ async fn check(cluster: &Cluster, job: &Job, target: &Target<'_>, save_first: bo
         "the claim {name} was deleted, but pods still refer to it; \
          delete those pods, including completed ones, or restore under another name with `--as`"
     );
-    if let Some(obstacle) = claim.obstacle() {
+    if let Some(obstacle) = claim.obstacle_or_loss() {
         bail!("cannot restore into {name}, because {obstacle}; restore into another claim with `--as`");
     }
     if let Some((volume, _)) = claim.local_volume() {

@@ -191,6 +191,7 @@ fn image_that_ran(status: &ContainerStatus) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::claims;
 
     const PODS: &str = "
 - metadata: {annotations: {castrum.internal/backup-check: '[ -s /data/db ]'}}
@@ -207,7 +208,7 @@ mod tests {
   status: {containerStatuses: [{name: db, image: 'db:1', imageID: 'db@sha256:1'}]}";
 
     fn check(annotation: &str, pods: &str) -> Result<Option<DataCheck>> {
-        declared_check(&Claim::example(
+        declared_check(&claims::example(
             &format!("metadata: {{name: data, annotations: {{{annotation}}}}}"),
             pods,
         ))
