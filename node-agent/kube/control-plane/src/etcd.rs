@@ -72,8 +72,8 @@ pub async fn run(args: Args) -> Result<()> {
         Command::Prepare { config } => startup::prepare(&args.tls, &config).await?,
         Command::FinishStart { config } => startup::finish(&etcd, &config).await?,
         Command::Maintain { quota_bytes } => tokio::select! {
-            result = Box::pin(maintenance::run(&etcd, quota_bytes)) => result?,
-            fault = Box::pin(monitor::await_fault(&etcd)) => {
+            result = maintenance::run(&etcd, quota_bytes) => result?,
+            fault = monitor::await_fault(&etcd) => {
                 tracing::error!("stopping the local member, because {fault}");
                 std::process::exit(fault as i32);
             }

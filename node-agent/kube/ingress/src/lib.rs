@@ -295,7 +295,7 @@ pub async fn run(args: Args) -> Result<()> {
             let outcome = last_outcome.borrow().clone();
             let addresses = public_agents.addresses(&Settings::read(&args.settings)?);
             if let (Some(outcome), Ok(addresses)) = (outcome, addresses) {
-                Box::pin(outcome.write(&client, &events, &addresses)).await;
+                outcome.write(&client, &events, &addresses).await;
             }
         }
     };
@@ -303,8 +303,8 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = reader.run(publish) => result,
         result = write => result,
-        result = Box::pin(https::orders::run(&client, &args, updates)) => result,
-        result = Box::pin(https::answer_challenges(caches.challenges.clone())) => result,
+        result = https::orders::run(&client, &args, updates) => result,
+        result = https::answer_challenges(caches.challenges.clone()) => result,
         result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
     }
 }

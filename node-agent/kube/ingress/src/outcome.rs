@@ -186,7 +186,7 @@ impl Outcome {
             events.send(record, "UpdateFailed", describe(&error)).await;
         }
         if let Some(gateways) = &self.gateways
-            && let Err(error) = Box::pin(gateways.write_defaults(client)).await
+            && let Err(error) = gateways.write_defaults(client).await
         {
             tracing::warn!("failed to write the built-in GatewayClass or Gateway: {}", describe(&error));
         }

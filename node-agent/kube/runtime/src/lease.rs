@@ -105,7 +105,7 @@ impl Term {
     pub async fn keep(mut self, candidate: &Candidate<'_>) -> Error {
         loop {
             sleep_until(self.renewed_at + INTERVAL).await;
-            match Box::pin(self.renew_in_time(candidate)).await {
+            match self.renew_in_time(candidate).await {
                 Ok(next) => self = next,
                 Err(cause) => return cause,
             }
@@ -157,7 +157,7 @@ impl Candidate<'_> {
         duration: Duration,
         is_available: impl FnOnce(&Lease) -> bool,
     ) -> Result<Option<Term>> {
-        let lease = send(duration, Box::pin(self.api().get_opt(self.lease))).await?.unwrap_or_default();
+        let lease = send(duration, self.api().get_opt(self.lease)).await?.unwrap_or_default();
         if is_available(&lease) { self.write(lease, duration).await.map(Some) } else { Ok(None) }
     }
 
@@ -175,9 +175,9 @@ impl Candidate<'_> {
         let params = PostParams::default();
         let renewed_at = Instant::now();
         let stored = if lease.resource_version().is_some() {
-            send(duration, Box::pin(api.replace(self.lease, &params, &lease))).await?
+            send(duration, api.replace(self.lease, &params, &lease)).await?
         } else {
-            send(duration, Box::pin(api.create(&params, &lease))).await?
+            send(duration, api.create(&params, &lease)).await?
         };
         Ok(Term { renewed_at, stored })
     }

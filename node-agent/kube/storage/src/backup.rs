@@ -56,10 +56,10 @@ pub enum Command {
 
 pub async fn run(command: Command) -> Result<()> {
     match command {
-        Command::Controller(args) => Box::pin(run_controller(args)).await,
+        Command::Controller(args) => run_controller(args).await,
         Command::Attach => attach::connect_stdio(),
-        Command::ServeLocal => Box::pin(components::serve_local()).await,
-        Command::Node(command) => Box::pin(worker::run(command)).await,
+        Command::ServeLocal => components::serve_local().await,
+        Command::Node(command) => worker::run(command).await,
     }
 }
 
@@ -69,8 +69,8 @@ async fn run_controller(args: cluster::Args) -> Result<()> {
     StatusFile::new()?.report(&Ok(()))?;
 
     tokio::select! {
-        result = Box::pin(lead_when_elected(&cluster)) => result,
-        () = Box::pin(components::keep_local_snapshots(&cluster)) => Ok(()),
+        result = lead_when_elected(&cluster) => result,
+        () = components::keep_local_snapshots(&cluster) => Ok(()),
     }
 }
 
@@ -82,18 +82,18 @@ async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
         Candidate { client: &cluster.client, lease: LEASE, node: cluster.node.as_str(), duration: &duration };
 
     loop {
-        let term = Box::pin(lease::acquire(&candidate)).await;
+        let term = lease::acquire(&candidate).await;
         tracing::info!("this master has the Lease");
 
         let work = join3(
-            Box::pin(dispatch::run(cluster, &controller, &cache)),
-            Box::pin(schedule::run(cluster, &cache)),
-            Box::pin(garbage::collect_garbage(cluster)),
+            dispatch::run(cluster, &controller, &cache),
+            schedule::run(cluster, &cache),
+            garbage::collect_garbage(cluster),
         );
         tokio::select! {
             // After a suspension of the process, the term must end before any work continues.
             biased;
-            cause = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped all work: {cause}"),
+            cause = term.keep(&candidate) => tracing::warn!("lost the Lease, and stopped all work: {cause}"),
             result = cluster.attachments.listen() => result?,
             _ = work => {}
         }

@@ -125,7 +125,7 @@ impl Session<'_> {
         // Without a dot, the name differs from those of all certificates.
         let name =
             format!("account-{}", Digest::of_json(&[&self.settings.server, &self.settings.email]).short());
-        let account = Box::pin(self.account(&name)).await;
+        let account = self.account(&name).await;
         let account =
             account.context("the masters cannot use the CA (check the blueprint's https section)")?;
 
@@ -138,7 +138,7 @@ impl Session<'_> {
 
     /// Orders and stores a certificate. `publish` must return only once the ingress answers the challenge.
     pub async fn issue(&self, host: &str, publish: impl AsyncFnOnce(Challenge) -> Result<()>) -> Result<()> {
-        let mut order = Box::pin(self.new_order(host)).await?;
+        let mut order = self.new_order(host).await?;
 
         let mut authorizations = order.authorizations();
         let mut authorization = authorizations.next().await.context("the CA sent no authorization")??;
@@ -153,7 +153,7 @@ impl Session<'_> {
             challenge.set_ready().await?;
         }
 
-        let validated = Box::pin(wait_for_validation(&mut order)).await;
+        let validated = wait_for_validation(&mut order).await;
         validated.context(
             "the CA could not validate it (its A and AAAA records must lead to port 80 of the ingress)",
         )?;

@@ -59,7 +59,7 @@ impl Record {
         ]);
 
         if updated != self.stored {
-            self.stored = Box::pin(self.api.replace(CONFIG_MAP, &PostParams::default(), &updated)).await?;
+            self.stored = self.api.replace(CONFIG_MAP, &PostParams::default(), &updated).await?;
         }
         Ok(())
     }
@@ -71,13 +71,13 @@ pub async fn run(client: &Client, args: &Args, mut updates: DesiredUpdates) -> R
         let node = read_json::<Config>(&args.https)?.node;
         let candidate =
             Candidate { client, lease: LEASE, node: &node, duration: &|| lease::DEFAULT_DURATION };
-        let term = Box::pin(lease::acquire(&candidate)).await;
+        let term = lease::acquire(&candidate).await;
         tracing::info!("this master orders the certificates");
 
         tokio::select! {
             biased;
-            cause = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped ordering: {cause}"),
-            () = Box::pin(lead(client, args, &updates)) => {}
+            cause = term.keep(&candidate) => tracing::warn!("lost the Lease, and stopped ordering: {cause}"),
+            () = lead(client, args, &updates) => {}
         }
     }
 }
@@ -86,7 +86,7 @@ pub async fn run(client: &Client, args: &Args, mut updates: DesiredUpdates) -> R
 async fn lead(client: &Client, args: &Args, updates: &DesiredUpdates) {
     for round in 0..usize::MAX {
         let Some(desired) = updates.borrow().clone() else { return };
-        let outcome = timeout(PASS_TIMEOUT, Box::pin(pass(client, args, &desired, round))).await;
+        let outcome = timeout(PASS_TIMEOUT, pass(client, args, &desired, round)).await;
         if let Err(error) = outcome.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::warn!("cannot order certificates: {}", describe(&error));
         }
@@ -115,7 +115,7 @@ async fn pass(client: &Client, args: &Args, desired: &Desired, round: usize) -> 
             record.write(hosts, Some(&challenge)).await?;
             wait_for_route(args, &challenge).await
         };
-        let outcome = Box::pin(session.issue(&host.name, publish)).await.map_err(|error| describe(&error));
+        let outcome = session.issue(&host.name, publish).await.map_err(|error| describe(&error));
 
         if let Err(error) = outcome {
             tracing::warn!("{} got no certificate: {error}", host.name);

@@ -85,7 +85,7 @@ async fn relay(job: &Job, attachment: Attachment, connection: Connection) -> Res
     tokio::select! {
         _ = copy_buf(&mut from_cli, &mut to_job) => Ok(()),
         _ = copy_buf(&mut from_job, &mut to_cli) => Ok(()),
-        result = Box::pin(connect) => result,
+        result = connect => result,
     }
 }
 

@@ -41,7 +41,7 @@ pub async fn get(client: &Client, name: &ClaimName) -> Result<Option<Claim>> {
 }
 
 pub async fn existing_claim(cluster: &Cluster, name: &ClaimName) -> Result<Claim> {
-    let claim = Box::pin(get(&cluster.client, name)).await?.filter(|claim| !claim.is_deleted());
+    let claim = get(&cluster.client, name).await?.filter(|claim| !claim.is_deleted());
     claim.with_context(|| format!("the claim {name} was deleted during its restore"))
 }
 

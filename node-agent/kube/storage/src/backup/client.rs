@@ -136,7 +136,7 @@ impl Worker {
         match self.run_restic(repository, ResticAction::BackUp(source), progress).await {
             Err(error) if error.is::<Damaged>() => {
                 // The cause can also lie in the volume, so only a check decides.
-                Box::pin(self.check_sample(repository)).await?;
+                self.check_sample(repository).await?;
                 bail!("{error}")
             }
             snapshot => snapshot?.with_context(|| format!("{} has not reported a snapshot", self.node)),
@@ -177,7 +177,7 @@ impl Worker {
         let result = tokio::select! {
             // A failure of the store must not pass for damage. Restic would also retry it for 15 minutes.
             biased;
-            error = Box::pin(serving) => return Err(error.into()),
+            error = serving => return Err(error.into()),
             outcome = outcome => outcome,
             (_, never) = background => never,
         };
@@ -188,7 +188,7 @@ impl Worker {
         {
             tracing::warn!("the repository `{}` is damaged: {}", repository.location(), explain(error));
             // A restore may have only the right to read.
-            if let Err(error) = Box::pin(repository.mark_damaged()).await {
+            if let Err(error) = repository.mark_damaged().await {
                 tracing::warn!("failed to mark the repository: {error}");
             }
         }
@@ -202,7 +202,7 @@ impl Worker {
     }
 
     async fn call<T: DeserializeOwned>(&self, request: &Request, limit: Duration) -> Result<T> {
-        let response = Box::pin(async { self.receive::<T>(self.send(request).await?).await });
+        let response = async { self.receive::<T>(self.send(request).await?).await };
         timeout(limit, response).await.with_context(|| format!("{} does not answer", self.node))?
     }
 
@@ -213,7 +213,7 @@ impl Worker {
             wire::write_line(&mut connection, request).await?;
             anyhow::Ok(connection)
         };
-        Box::pin(send).await.with_context(|| format!("volume-backup on {} is unreachable", self.node))
+        send.await.with_context(|| format!("volume-backup on {} is unreachable", self.node))
     }
 
     async fn receive<T: DeserializeOwned>(&self, connection: impl AsyncBufRead + Unpin) -> Result<T> {

@@ -72,7 +72,7 @@ pub async fn back_up(cluster: &Cluster, store: &Store, component: &ComponentName
         reason: BackupReason::Schedule,
         taken_at: now(),
     };
-    let taken = timeout(SNAPSHOT_TIMEOUT, Box::pin(snapshot::take(store, &scripts, origin))).await;
+    let taken = timeout(SNAPSHOT_TIMEOUT, snapshot::take(store, &scripts, origin)).await;
     Ok(taken.context("the snapshot took too long")??)
 }
 
@@ -83,7 +83,7 @@ pub async fn verify(
     backup: &Backup,
 ) -> Result<Backup> {
     let scripts = scripts_of(cluster, component)?;
-    Ok(Box::pin(snapshot::verify(store, &scripts, backup)).await?)
+    Ok(snapshot::verify(store, &scripts, backup).await?)
 }
 
 /// Keeps a few snapshots of each component on this master's disk. Never returns.
@@ -91,7 +91,7 @@ pub async fn keep_local_snapshots(cluster: &Cluster) {
     loop {
         sleep(LOCAL_CHECK_INTERVAL).await;
         for component in cluster.config().into_iter().flat_map(|config| config.components.into_keys()) {
-            if let Err(error) = Box::pin(renew_local_snapshot(cluster, &component)).await {
+            if let Err(error) = renew_local_snapshot(cluster, &component).await {
                 tracing::warn!("failed to take a local snapshot of {component}: {}", explain(&error));
             }
         }
@@ -112,7 +112,7 @@ async fn renew_local_snapshot(cluster: &Cluster, component: &ComponentName) -> R
         size * ROOM_FACTOR <= disks::free_bytes(Path::new(LOCAL_STORE)),
         "the disk of {LOCAL_STORE} has no room"
     );
-    Box::pin(back_up(cluster, &store, component)).await?;
+    back_up(cluster, &store, component).await?;
 
     for expired in plan::expired(&store.list().await?, LOCAL_RETENTION, now()) {
         store.delete(&expired).await?;

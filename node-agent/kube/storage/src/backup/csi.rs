@@ -56,7 +56,7 @@ struct SnapshotError {
 /// Takes snapshots of all `claims` at one instant. `None` unless each has a `VolumeSnapshotClass`.
 pub async fn take(cluster: &Cluster, claims: &[&Claim], timeout: Duration) -> Result<Option<Vec<Snapshot>>> {
     let Some(classes) = find_classes(cluster, claims).await? else { return Ok(None) };
-    let frozen = if claims.len() > 1 { Box::pin(freeze(cluster, claims)).await? } else { Vec::new() };
+    let frozen = if claims.len() > 1 { freeze(cluster, claims).await? } else { Vec::new() };
 
     let cuts =
         claims.iter().zip(&classes).map(|(claim, class)| Snapshot::cut(cluster, claim, class, timeout));
@@ -166,7 +166,7 @@ impl Snapshot {
         // The source's pods give the helper pod its tolerations and its affinity.
         let name = ClaimName { namespace: source.name.namespace.clone(), name: object.name_any() };
         let copy = Claim { name, object, volume: None, pods: source.pods.clone(), ended_pod: None };
-        let mount = Box::pin(mount::hold(cluster, &copy, timeout)).await?;
+        let mount = mount::hold(cluster, &copy, timeout).await?;
 
         // Kubernetes prefers an available volume of the class to a new one, even for a claim with a data source.
         let is_new =

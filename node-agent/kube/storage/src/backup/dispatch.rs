@@ -44,7 +44,7 @@ pub async fn run(cluster: &Rc<Cluster>, controller: &Controller, cache: &Cache<B
 
 async fn repair_holds(cluster: &Cluster) {
     loop {
-        if let Err(error) = Box::pin(restore::reconcile_holds(cluster)).await {
+        if let Err(error) = restore::reconcile_holds(cluster).await {
             tracing::warn!("{}", explain(&error));
         }
         sleep(HOLDS_INTERVAL).await;
@@ -70,7 +70,7 @@ async fn dispatch(cluster: &Rc<Cluster>, controller: &Controller, cache: &Cache<
             {
                 let is_cancelled = Rc::clone(cancellations.entry(job.uid()).or_default());
                 visits.push(async move {
-                    if let Err(error) = Box::pin(visit(cluster, &job, &is_cancelled)).await {
+                    if let Err(error) = visit(cluster, &job, &is_cancelled).await {
                         tracing::warn!("job {}: {}", job.name(), explain(&error));
                     }
                     sleep(REVISIT_DELAY).await;
@@ -125,8 +125,8 @@ async fn visit(cluster: &Rc<Cluster>, cached: &BackupJob, is_cancelled: &Cell<bo
                 "etcd was restored from a backup in which this job was unfinished; run the command again";
             job.set_stage(JobStage::Failed, Some(message.to_owned())).await?;
         } else {
-            Box::pin(set_finalizer(&api, &job, true)).await?;
-            locks = Box::pin(execute(cluster, &job, is_cancelled)).await?;
+            set_finalizer(&api, &job, true).await?;
+            locks = execute(cluster, &job, is_cancelled).await?;
         }
     }
 
@@ -135,13 +135,13 @@ async fn visit(cluster: &Rc<Cluster>, cached: &BackupJob, is_cancelled: &Cell<bo
         if locks.is_none() && !job.status().staged.is_empty() {
             locks = Some(cluster.locks.acquire(restore_locks(&job)).await);
         }
-        Box::pin(restore::abort(cluster, &job, is_cancelled.get())).await?;
+        restore::abort(cluster, &job, is_cancelled.get()).await?;
     }
     drop(locks);
     cluster.has_changed.set(true);
 
     if job.status().held.is_empty() {
-        Box::pin(set_finalizer(&api, &job, false)).await?;
+        set_finalizer(&api, &job, false).await?;
         if has_expired(&job.status(), jiff::Timestamp::now().as_second()) {
             ignore_race(api.delete(job.name(), &only(cached)).await)?;
         }
@@ -184,7 +184,7 @@ async fn execute<'a>(
                 locks = Some(cluster.locks.acquire(restore_locks(job)).await);
                 job.clear_progress();
             }
-            Box::pin(tasks::run(cluster, job)).await
+            tasks::run(cluster, job).await
         };
 
         let outcome = tokio::select! {

@@ -35,10 +35,10 @@ pub async fn collect_garbage(cluster: &Cluster) {
     ];
     loop {
         sleep(GRACE_PERIOD).await;
-        let mut outcome = Box::pin(clean_up_verification(cluster)).await;
-        outcome = outcome.and(Box::pin(disable_retention(cluster)).await);
+        let mut outcome = clean_up_verification(cluster).await;
+        outcome = outcome.and(disable_retention(cluster).await);
         for kind in &kinds {
-            outcome = outcome.and(Box::pin(delete_garbage(cluster, kind)).await);
+            outcome = outcome.and(delete_garbage(cluster, kind).await);
         }
 
         if let Err(error) = &outcome {
@@ -53,7 +53,7 @@ async fn clean_up_verification(cluster: &Cluster) -> Result<()> {
     // A running verification cleans up itself.
     let lock = timeout(GRACE_PERIOD, cluster.locks.acquire([Lock::Verification])).await;
     if lock.is_ok() && cluster.config()?.volumes {
-        Box::pin(verify::clean_up(cluster)).await?;
+        verify::clean_up(cluster).await?;
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ async fn delete_garbage(cluster: &Cluster, kind: &ApiResource) -> Result<()> {
     let mut outcome = Ok(());
     for object in list_if_defined(cluster, kind, &ListParams::default().labels(TEMPORARY_LABEL)).await? {
         if cluster.temporary.is_garbage(&object) && object.metadata.deletion_timestamp.is_none() {
-            outcome = outcome.and(Box::pin(delete(cluster, kind, &object)).await);
+            outcome = outcome.and(delete(cluster, kind, &object).await);
         }
     }
     outcome

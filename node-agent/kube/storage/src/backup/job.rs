@@ -86,7 +86,7 @@ impl Job {
         let lease_duration = self.cluster.lease_duration();
         let limit = lease::request_timeout(lease_duration);
         let write = async || -> Result<()> {
-            timeout(limit, Box::pin(self.write(&status))).await.context("the API did not answer")?
+            timeout(limit, self.write(&status)).await.context("the API did not answer")?
         };
         retry(lease_duration + limit, write).await.context("failed to write the status of the BackupJob")?;
 
@@ -160,10 +160,10 @@ impl Job {
     /// This cluster's backups in the job's store.
     pub async fn store(&self) -> Result<Store> {
         match self.spec().store {
-            JobStore::Bucket => Box::pin(self.cluster.bucket()).await,
+            JobStore::Bucket => self.cluster.bucket().await,
             JobStore::Attached => {
                 let store = self.cluster.store(self.attachment().await?.storage)?;
-                Ok(store.fenced(Box::pin(self.cluster.epoch()).await?))
+                Ok(store.fenced(self.cluster.epoch().await?))
             }
         }
     }

@@ -44,7 +44,7 @@ pub async fn hold(cluster: &Cluster, claim: &Claim, timeout: Duration) -> Result
             let location = FileLocation::LocalVolume(volume.to_owned());
             Ok(Mount { worker: cluster.worker(&node).await?, location, helper: None })
         }
-        None => Box::pin(start_helper(cluster, claim, timeout)).await,
+        None => start_helper(cluster, claim, timeout).await,
     }
 }
 

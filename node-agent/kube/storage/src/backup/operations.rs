@@ -46,7 +46,7 @@ pub fn groups(claims: Vec<Claim>) -> Vec<Vec<Claim>> {
 impl Operation<'_> {
     /// Returns one attempt for each claim.
     pub async fn back_up_group(self, group: &[Claim], reason: BackupReason) -> Attempts {
-        let attempts = Box::pin(self.try_group(group, reason)).await;
+        let attempts = self.try_group(group, reason).await;
         attempts.unwrap_or_else(|error| {
             group.iter().map(|claim| (claim.subject(), Err(anyhow!(explain(&error))))).collect()
         })
@@ -60,13 +60,13 @@ impl Operation<'_> {
         let mut pods = BTreeMap::new();
         let mut attempts = Attempts::new();
         for claim in group {
-            match Box::pin(self.read_again(claim)).await {
+            match self.read_again(claim).await {
                 Ok(claim) => current.push(claim.share_pods(&mut pods)),
                 Err(error) => attempts.push((claim.subject(), Err(error))),
             }
         }
 
-        attempts.extend(Box::pin(self.back_up_locked(&current, reason)).await?);
+        attempts.extend(self.back_up_locked(&current, reason).await?);
         Ok(attempts)
     }
 
@@ -75,7 +75,7 @@ impl Operation<'_> {
     pub async fn back_up_locked(self, claims: &[Claim], reason: BackupReason) -> Result<Attempts> {
         let watchdog = Watchdog::new(&self.store.list().await?, claims.iter().map(Claim::subject));
         let progress = watchdog.observe(self.progress);
-        let work = Box::pin(take::back_up_claims(Operation { progress: &progress, ..self }, claims, reason));
+        let work = take::back_up_claims(Operation { progress: &progress, ..self }, claims, reason);
         watchdog.guard(work).await
     }
 
@@ -115,7 +115,7 @@ impl Operation<'_> {
 
         let watchdog = Watchdog::new(&self.store.list().await?, [BackupSubject::Images]);
         let progress = watchdog.observe(self.progress);
-        let work = Box::pin(take::back_up_images(Operation { progress: &progress, ..self }, reason));
+        let work = take::back_up_images(Operation { progress: &progress, ..self }, reason);
         watchdog.guard(work).await
     }
 
@@ -143,12 +143,12 @@ impl Operation<'_> {
         let listing = store.list().await?;
         let watchdog = Watchdog::new(&listing, subjects);
         if let Some(snapshot) = backup.component() {
-            let work = Box::pin(components::verify(cluster, store, &snapshot.component, backup));
+            let work = components::verify(cluster, store, &snapshot.component, backup);
             return watchdog.guard(work).await;
         }
 
         let progress = watchdog.observe(self.progress);
-        let work = Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress));
+        let work = verify::run(cluster, store, &listing, backup, timeout, &progress);
         let tested = watchdog.guard(work).await.inspect_err(|_| cluster.temporary.collect_soon())?;
         tested.into_iter().next().context("the test has no result")
     }
@@ -176,7 +176,7 @@ impl Operation<'_> {
         }
 
         for (key, generation) in repositories {
-            let freed = Box::pin(self.free_space(subject, &key, generation)).await;
+            let freed = self.free_space(subject, &key, generation).await;
             freed.context("failed to free the space of the deleted backups")?;
         }
         Ok(())
@@ -200,7 +200,7 @@ impl Operation<'_> {
             let watchdog = Watchdog::new(&listing, [subject.clone()]);
             let progress = watchdog.observe(self.progress);
             let report = |count: u64| progress(format!("freeing the space of {subject}: {}", bytes(count)));
-            watchdog.guard(Box::pin(self.cluster.own_worker().prune(&repository, &report))).await?;
+            watchdog.guard(self.cluster.own_worker().prune(&repository, &report)).await?;
         }
         Ok(())
     }

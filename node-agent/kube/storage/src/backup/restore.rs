@@ -28,8 +28,8 @@ pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first
 
     if job.status().stage < JobStage::Stopping {
         job.enter(JobStage::Running).await?;
-        Box::pin(discard_staged(cluster, job)).await?;
-        Box::pin(prepare::run(cluster, job, items, save_first)).await?;
+        discard_staged(cluster, job).await?;
+        prepare::run(cluster, job, items, save_first).await?;
         if targets.is_empty() {
             return Ok(());
         }
@@ -37,30 +37,30 @@ pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first
 
     if job.status().stage < JobStage::Switching {
         job.enter(JobStage::Stopping).await?;
-        Box::pin(hold::stop_pods(cluster, job, &targets)).await?;
+        hold::stop_pods(cluster, job, &targets).await?;
         if save_first {
-            Box::pin(switch::save(cluster, job, &targets)).await?;
+            switch::save(cluster, job, &targets).await?;
         }
-        Box::pin(switch::confirm(cluster, job, &targets)).await?;
+        switch::confirm(cluster, job, &targets).await?;
         job.enter(JobStage::Switching).await?;
     }
 
-    Box::pin(switch::run(cluster, job, items)).await?;
-    Box::pin(hold::release_restored(cluster, job, &targets)).await
+    switch::run(cluster, job, items).await?;
+    hold::release_restored(cluster, job, &targets).await
 }
 
 /// Cleans up after a failure or a cancellation. Only a cancellation releases the claims that are empty or incomplete.
 pub async fn abort(cluster: &Cluster, job: &Job, is_cancelled: bool) -> Result<()> {
     let kept = if is_cancelled { Vec::new() } else { job.status().incomplete };
-    Box::pin(hold::keep_only(cluster, job, kept)).await?;
-    Box::pin(discard_staged(cluster, job)).await
+    hold::keep_only(cluster, job, kept).await?;
+    discard_staged(cluster, job).await
 }
 
 async fn discard_staged(cluster: &Cluster, job: &Job) -> Result<()> {
     for staged in job.status().staged {
         let discard = async { cluster.worker(&staged.node).await?.discard(&staged.volume).await };
         // The next restore of the volume also discards the files, and so does its deletion.
-        if Box::pin(discard).await.is_err() {
+        if discard.await.is_err() {
             tracing::warn!("{} may still have the restored files of {}", staged.node, staged.claim);
         }
     }

@@ -4,6 +4,7 @@
 //! after that work, and otherwise every few minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
@@ -70,7 +71,7 @@ struct Schedule<'a> {
 
 /// Never returns.
 pub async fn run(cluster: &Cluster, jobs: &Cache<BackupJob>) {
-    let report = Box::pin(Report::load(cluster)).await;
+    let report = Report::load(cluster).await;
     let mut schedule = Schedule {
         cluster,
         report,
@@ -92,20 +93,21 @@ pub async fn run(cluster: &Cluster, jobs: &Cache<BackupJob>) {
         if is_new_minute || has_changed || (has_results && has_settled) {
             last_pass = now();
             schedule.record(std::mem::take(&mut finished));
-            let pass = Box::pin(schedule.pass(jobs, has_changed || has_results));
+            let pass = schedule.pass(jobs, has_changed || has_results);
             let started = beside(pass, &mut tasks, &mut finished).await;
             tasks.extend(started.into_iter().map(|(store, work)| work.run(cluster, store)));
         }
-        beside(Box::pin(sleep(TICK)), &mut tasks, &mut finished).await;
+        beside(sleep(TICK), &mut tasks, &mut finished).await;
     }
 }
 
 /// Waits for `future` while the tasks continue.
 async fn beside<T>(
-    mut future: impl Future<Output = T> + Unpin,
+    future: impl Future<Output = T>,
     tasks: &mut FuturesUnordered<impl Future<Output = Vec<Finished>>>,
     finished: &mut Vec<Finished>,
 ) -> T {
+    let mut future = pin!(future);
     loop {
         tokio::select! {
             value = &mut future => return value,
@@ -134,8 +136,7 @@ impl Schedule<'_> {
         let mut work = Vec::new();
         self.has_failed = false;
         if let Some(settings) = &config.settings {
-            let found =
-                timeout(OBSERVATION_TIMEOUT, Box::pin(self.find_work(&config, settings, is_outdated))).await;
+            let found = timeout(OBSERVATION_TIMEOUT, self.find_work(&config, settings, is_outdated)).await;
             match found.unwrap_or_else(|_| {
                 Err(anyhow!("listing the backups and the claims took too long; check the bucket"))
             }) {
@@ -148,7 +149,7 @@ impl Schedule<'_> {
             self.update_report(settings);
         }
 
-        if let Err(error) = Box::pin(self.report.publish(self.cluster, problems)).await {
+        if let Err(error) = self.report.publish(self.cluster, problems).await {
             tracing::warn!("failed to publish the status: {}", explain(&error));
         }
         work
@@ -169,9 +170,9 @@ impl Schedule<'_> {
             }
         }
 
-        let store = Box::pin(self.cluster.bucket()).await?;
+        let store = self.cluster.bucket().await?;
         store.check_epoch().await?;
-        let (observed, claims) = Box::pin(observe(self.cluster, config, &store)).await?;
+        let (observed, claims) = observe(self.cluster, config, &store).await?;
         self.report.forget_solved(&observed.subjects, &observed.listing);
         self.observed = Some(observed);
 
@@ -227,7 +228,7 @@ async fn observe(cluster: &Cluster, config: &Config, store: &Store) -> Result<(O
         }
 
         let held = holds::held_claims(&cluster.client).await?;
-        claims = Box::pin(claims::list(&cluster.client)).await?;
+        claims = claims::list(&cluster.client).await?;
         claims.retain(|claim| {
             !claim.is_pending() && options::mode(claim) != BackupMode::Skip && !held.contains(&claim.name)
         });
@@ -284,9 +285,9 @@ impl Work {
             Self::Take(subject) => {
                 let taken = match &subject {
                     BackupSubject::Component { component } => {
-                        Box::pin(components::back_up(cluster, &store, component)).await
+                        components::back_up(cluster, &store, component).await
                     }
-                    _ => Box::pin(operation.back_up_images(BackupReason::Schedule)).await,
+                    _ => operation.back_up_images(BackupReason::Schedule).await,
                 };
                 vec![log_taken(subject, taken)]
             }
@@ -294,7 +295,7 @@ impl Work {
                 vec![(Activity::Verify, backup.subject(), verify(operation, &backup).await)]
             }
             Self::Prune(subject, is_scheduled) => {
-                let pruned = Box::pin(prune(operation, &subject, is_scheduled)).await;
+                let pruned = prune(operation, &subject, is_scheduled).await;
                 vec![(Activity::Prune, subject, pruned)]
             }
         }
@@ -307,7 +308,7 @@ fn log_taken(subject: BackupSubject, taken: Result<Backup>) -> Finished {
 
 /// Fails if the test could not run. The record tells whether it has passed.
 async fn verify(operation: Operation<'_>, backup: &Backup) -> Result<()> {
-    let outcome = match Box::pin(operation.verify(backup)).await {
+    let outcome = match operation.verify(backup).await {
         Ok(Backup { verification: Verification::NotVerified { cause, .. }, .. }) => Err(anyhow!(cause)),
         // It was pruned while the test waited for its turn.
         Err(error) if matches!(error.downcast_ref(), Some(castrum_backup::Error::Missing { .. })) => Ok(()),

@@ -47,7 +47,7 @@ impl StoredFiles {
             |count: u64| progress(format!("restoring `{name}` on {}: {}", worker.node, bytes(count)));
         report(0);
 
-        let work = Box::pin(worker.restore(&self.repository, &self.snapshot, location, id, &report));
+        let work = worker.restore(&self.repository, &self.snapshot, location, id, &report);
         watchdog.guard(work).await.with_context(|| format!("failed to restore `{name}`"))
     }
 
@@ -58,7 +58,7 @@ impl StoredFiles {
         let progress = watchdog.observe(progress);
         let report = |count: u64| progress(format!("checking `{name}`: {}", bytes(count)));
 
-        let work = Box::pin(worker.check_all(&self.repository, &report));
+        let work = worker.check_all(&self.repository, &report);
         watchdog.guard(work).await.with_context(|| format!("failed to check `{name}`"))
     }
 }

@@ -34,20 +34,18 @@ pub async fn run(cluster: &Cluster, job: &Job) -> Result<()> {
     match task {
         JobTask::Create { claims, reason } => {
             store = job.store().await?;
-            Box::pin(create(operation(&store), job, claims.as_deref(), *reason)).await
+            create(operation(&store), job, claims.as_deref(), *reason).await
         }
         JobTask::Verify { backups } => {
             store = job.store().await?;
-            Box::pin(verify(operation(&store), job, backups)).await
+            verify(operation(&store), job, backups).await
         }
         JobTask::Delete { backups } => {
             store = job.store().await?;
-            Box::pin(delete(operation(&store), job, backups)).await
+            delete(operation(&store), job, backups).await
         }
         // Its last stages must finish even if the store is gone.
-        JobTask::Restore { items, save_first, .. } => {
-            Box::pin(restore::run(cluster, job, items, *save_first)).await
-        }
+        JobTask::Restore { items, save_first, .. } => restore::run(cluster, job, items, *save_first).await,
     }
 }
 
@@ -62,7 +60,7 @@ async fn create(
     let ended = holds::jobs(client).await?.into_iter().filter(|other| other.status().stage.has_ended());
     let held = ended.flat_map(|other| other.status.unwrap_or_default().held).collect_vec();
 
-    let (mut selected, remarks) = select(Box::pin(claims::list(client)).await?, named, &held);
+    let (mut selected, remarks) = select(claims::list(client).await?, named, &held);
     job.record_all(remarks).await?;
 
     let results = job.status().results.into_iter();
@@ -77,8 +75,7 @@ async fn create(
         job.record_all(attempts.into_iter().flat_map(|(subject, taken)| results_of(&subject, taken))).await
     });
     let wants_images = named.is_none() && !done.contains(&BackupSubject::Images.to_string());
-    let of_images =
-        async { if wants_images { Box::pin(create_images(operation, job, reason)).await } else { Ok(()) } };
+    let of_images = async { if wants_images { create_images(operation, job, reason).await } else { Ok(()) } };
     try_join(try_join_all(of_claims), of_images).await.map(drop)
 }
 
@@ -165,7 +162,7 @@ async fn verify(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
         job.progress(format!("testing `{}`", backup.name));
         let keeps_old_result =
             matches!(backup.verification, Verification::Restored { .. } | Verification::Failed { .. });
-        let tested = Box::pin(operation.verify(&backup)).await;
+        let tested = operation.verify(&backup).await;
         let warning = tested.as_ref().ok().and_then(|tested| test_warning(operation.cluster, tested));
         let outcome = match tested {
             Ok(Backup { name, verification: Verification::NotVerified { cause, .. }, .. })
@@ -201,7 +198,7 @@ async fn delete(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
     let subjects: BTreeSet<_> = chosen.iter().map(Backup::subject).collect();
     for subject in subjects {
         let own = chosen.iter().filter(|backup| backup.subject() == subject);
-        let outcomes = match Box::pin(operation.delete(&subject, |_| chosen.clone())).await {
+        let outcomes = match operation.delete(&subject, |_| chosen.clone()).await {
             Ok(()) => own.map(|backup| Outcome::Deleted { backup: backup.name.clone() }).collect_vec(),
             Err(error) => vec![failure(&error)],
         };

@@ -54,14 +54,14 @@ pub async fn run(
     let can_check = cluster.config()?.network_policy && scratch::has_local_volumes(cluster).await?;
     let mut covered = vec![backup];
     let mut warning = None;
-    let result = match Box::pin(check_of(cluster, backup)).await {
+    let result = match check_of(cluster, backup).await {
         Ok(Some(check)) if can_check => {
             let mounted = mounted_backups(&listing.backups, backup, &check);
-            let result = Box::pin(test.restore_and_check(&check, &mounted)).await;
+            let result = test.restore_and_check(&check, &mounted).await;
             warning = test.output.get().map(|text| format!("the check printed: {text}"));
             // Only the verdict of a check says something about the other backups.
             if result.is_ok() {
-                covered.extend(Box::pin(test.others_with_check(&check, &mounted)).await);
+                covered.extend(test.others_with_check(&check, &mounted).await);
             }
             result
         }
@@ -70,13 +70,13 @@ pub async fn run(
                 "its check is skipped, because checks need local volumes and the built-in NetworkPolicies"
                     .to_owned(),
             );
-            Box::pin(test.restore_only()).await
+            test.restore_only().await
         }
-        Ok(None) => Box::pin(test.restore_only()).await,
-        Err(error) => Box::pin(test.restore_only()).await.and(Err(error.context(NOT_CHECKED))),
+        Ok(None) => test.restore_only().await,
+        Err(error) => test.restore_only().await.and(Err(error.context(NOT_CHECKED))),
     };
     // The controller repeats this regularly.
-    if let Err(error) = Box::pin(clean_up(cluster)).await {
+    if let Err(error) = clean_up(cluster).await {
         tracing::warn!("{}", explain(&error));
     }
 
@@ -85,7 +85,7 @@ pub async fn run(
         Err(error) if error.is::<Damaged>() => {
             // Without the marker, the test must be repeated.
             let repository = StoredFiles::new(store, backup.clone())?.repository;
-            Box::pin(repository.mark_damaged()).await?;
+            repository.mark_damaged().await?;
             Verification::Failed { at: now(), cause: explain(&error) }
         }
         Err(error) => Verification::NotVerified { at: now(), cause: explain(&error) },
@@ -97,7 +97,7 @@ pub async fn run(
             tracing::warn!("{}: {text}", tested.name);
             cluster.test_warnings.borrow_mut().insert(tested.subject(), (verification.clone(), text.clone()));
         }
-        records.push(Box::pin(store.record_test(tested, verification.clone())).await?);
+        records.push(store.record_test(tested, verification.clone()).await?);
     }
     Ok(records)
 }
@@ -111,7 +111,7 @@ pub fn test_warning(cluster: &Cluster, tested: &Backup) -> Option<String> {
 /// Fails if a check is declared, but cannot run.
 async fn check_of(cluster: &Cluster, backup: &Backup) -> Result<Option<DataCheck>> {
     let Some(recorded) = backup.claim() else { return Ok(None) };
-    let claim = Box::pin(claims::get(&cluster.client, &recorded.claim)).await?;
+    let claim = claims::get(&cluster.client, &recorded.claim).await?;
     let (check, annotations) = match &claim {
         Some(claim) if claim.uid() == recorded.uid => {
             (declaration::updated_check(claim, recorded.check.clone())?, claim.object.annotations())
@@ -150,7 +150,7 @@ impl Test<'_> {
     ) -> Vec<&'b Backup> {
         let mut others = Vec::new();
         for other in mounted.values().copied().filter(|other| other.name != self.backup.name) {
-            if Box::pin(check_of(self.cluster, other)).await.is_ok_and(|own| own.as_ref() == Some(check)) {
+            if check_of(self.cluster, other).await.is_ok_and(|own| own.as_ref() == Some(check)) {
                 others.push(other);
             }
         }
@@ -160,16 +160,14 @@ impl Test<'_> {
     async fn restore_only(&self) -> Result<Verification> {
         let files = StoredFiles::new(self.store, self.backup.clone())?;
         let worker = match self.backup.claim() {
-            Some(_) => {
-                Box::pin(scratch::choose_host(self.cluster, self.backup, self.backup.bytes())).await?.worker
-            }
+            Some(_) => scratch::choose_host(self.cluster, self.backup, self.backup.bytes()).await?.worker,
             None => self.cluster.own_worker(),
         };
         let step = format!("restoring `{}` on {}", self.backup.name, worker.node);
         let report = |count: u64| (self.progress)(format!("{step}: {}", units::bytes(count)));
 
         let start = Instant::now();
-        Box::pin(worker.test_restore(&files.repository, &files.snapshot, &report)).await?;
+        worker.test_restore(&files.repository, &files.snapshot, &report).await?;
         Ok(Verification::Restored { at: now(), restore_millis: millis_since(start), checked: false })
     }
 
@@ -182,18 +180,18 @@ impl Test<'_> {
         pod::require_isolation(cluster).await?;
         let bytes = mounted.values().map(|backup| backup.bytes()).fold(0, u64::saturating_add);
         let needed = bytes.saturating_add(bytes / 10 + SPARE_BYTES);
-        let host = Box::pin(scratch::choose_host(cluster, self.backup, needed)).await?;
+        let host = scratch::choose_host(cluster, self.backup, needed).await?;
 
         let start = Instant::now();
         let mut volumes = BTreeMap::new();
         for (claim, backup) in mounted {
-            volumes.insert((*claim).to_owned(), Box::pin(self.restore_to_scratch(&host, backup)).await?);
+            volumes.insert((*claim).to_owned(), self.restore_to_scratch(&host, backup).await?);
         }
         let restore_millis = millis_since(start);
 
         (self.progress)(format!("checking `{}` on {}", self.backup.name, host.worker.node));
         let namespace = &self.backup.claim().context("the backup has no claim")?.claim.namespace;
-        let copied = Box::pin(pull_secrets::copy(&cluster.client, namespace, &check.pull_secrets)).await;
+        let copied = pull_secrets::copy(&cluster.client, namespace, &check.pull_secrets).await;
         let pod = CheckPod {
             check,
             node: &host.node,
@@ -202,7 +200,7 @@ impl Test<'_> {
             bytes,
             start_timeout: self.timeout,
         };
-        let verdict = Box::pin(pod.run(cluster, &host.worker, &self.output)).await.context(NOT_CHECKED)?;
+        let verdict = pod.run(cluster, &host.worker, &self.output).await.context(NOT_CHECKED)?;
         let Verdict::Rejected(cause) = verdict else {
             return Ok(Verification::Restored { at: now(), restore_millis, checked: true });
         };
@@ -217,8 +215,7 @@ impl Test<'_> {
     /// Takes the same steps on the node as a real restore.
     async fn restore_to_scratch(&self, host: &scratch::Host, backup: &Backup) -> Result<scratch::Volume> {
         let files = StoredFiles::new(self.store, backup.clone())?;
-        let volume =
-            Box::pin(scratch::create(self.cluster, &host.node, backup.bytes(), self.timeout)).await?;
+        let volume = scratch::create(self.cluster, &host.node, backup.bytes(), self.timeout).await?;
 
         let location = FileLocation::LocalVolume(volume.name.clone());
         if let Err(error) = files.download(&host.worker, &location, &volume.claim, self.progress).await {
@@ -226,7 +223,7 @@ impl Test<'_> {
             ensure!(backup.name == self.backup.name, "{}", explain(&error));
             return Err(error);
         }
-        Box::pin(host.worker.activate(&volume.name, &volume.claim)).await?;
+        host.worker.activate(&volume.name, &volume.claim).await?;
         Ok(volume)
     }
 }

@@ -11,7 +11,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     let deadline = Instant::now() + limit;
     loop {
-        match Box::pin(attempt()).await {
+        match attempt().await {
             Err(_) if Instant::now() < deadline => {}
             result => return result,
         }

@@ -79,6 +79,6 @@ mod tests {
             Ok(())
         };
 
-        assert!(watchdog.guard(Box::pin(work)).await.is_err());
+        assert!(watchdog.guard(work).await.is_err());
     }
 }

@@ -93,9 +93,7 @@ async fn respond(args: Arc<Args>, mut stream: ServerStream) -> Result<()> {
             while_connected(&mut input, hold_clones(&args, locations, max_pause, &mut output)).await
         }
         Request::Freeze { locations, max_pause } => hold_freeze(locations, max_pause, input, output).await,
-        Request::Restic { password, action } => {
-            Box::pin(relay_restic(&args, password, action, input, output)).await
-        }
+        Request::Restic { password, action } => relay_restic(&args, password, action, input, output).await,
         Request::Activate { volume, id } => {
             reply(&mut output, while_connected(&mut input, args.activate(&volume, &id)).await).await
         }
@@ -172,7 +170,7 @@ async fn relay_restic(
     let restic = Restic { program: args.restic.clone(), password, repository };
 
     let work = async {
-        let running = Box::pin(actions::run(args, restic, action));
+        let running = actions::run(args, restic, action);
         let (outcome, sent) = tokio::join!(running, protocol::write_frames(requests, &mut output));
         sent?;
         reply(&mut output, outcome).await?;

@@ -51,7 +51,7 @@ pub enum Budgets {
 pub async fn stop_pods(client: &Client, pods: &[&Pod], budgets: Budgets) -> Result<()> {
     for pod in pods.iter().copied().filter(|pod| !is_deleted(*pod)) {
         if budgets == Budgets::Respect {
-            Box::pin(evict(client, pod)).await.map_err(anyhow::Error::msg)?;
+            evict(client, pod).await.map_err(anyhow::Error::msg)?;
         } else {
             let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
             ignore_race(api.delete(&pod.name_any(), &only(pod)).await)

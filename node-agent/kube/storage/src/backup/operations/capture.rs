@@ -46,7 +46,7 @@ impl Capture {
 
         let mut causes = Vec::new();
         if !wants_live {
-            match Box::pin(Self::with_snapshots(cluster, claims, timeout)).await {
+            match Self::with_snapshots(cluster, claims, timeout).await {
                 Ok(Some(capture)) => return Ok(capture),
                 Ok(None) => {}
                 Err(error) => {
@@ -82,7 +82,7 @@ impl Capture {
 
     async fn with_snapshots(cluster: &Cluster, claims: &[&Claim], timeout: Duration) -> Result<Option<Self>> {
         let taken_at = now();
-        let Some(snapshots) = Box::pin(csi::take(cluster, claims, timeout)).await? else { return Ok(None) };
+        let Some(snapshots) = csi::take(cluster, claims, timeout).await? else { return Ok(None) };
 
         let mounting =
             snapshots.iter().zip(claims).map(|(snapshot, claim)| snapshot.mount(cluster, claim, timeout));
@@ -107,7 +107,7 @@ impl Capture {
             Method::Live(cause) => Consistency::Live { cause: cause.clone() },
             Method::Clones(clones) => {
                 let pause_millis = u64::try_from(clones.pause.as_millis()).unwrap_or(u64::MAX);
-                match Box::pin(clones.back_up(index, repository, progress)).await {
+                match clones.back_up(index, repository, progress).await {
                     Err(error) if error.is::<NoRoom>() => Consistency::Live { cause: Some(explain(&error)) },
                     files => return Ok((files?, Consistency::Frozen { pause_millis })),
                 }
@@ -116,7 +116,7 @@ impl Capture {
 
         let mount = &self.mounts[index];
         let source = Source::Live(mount.location.clone());
-        let files = Box::pin(mount.worker.back_up(source, repository, progress)).await?;
+        let files = mount.worker.back_up(source, repository, progress).await?;
         Ok((files, consistency))
     }
 }

@@ -34,9 +34,9 @@ pub async fn back_up_claims(
     claims: &[Claim],
     reason: BackupReason,
 ) -> Result<Attempts> {
-    let mut attempts = Box::pin(upload_claims(operation, claims, reason)).await?;
+    let mut attempts = upload_claims(operation, claims, reason).await?;
     if attempts.iter().any(|(_, taken)| has_found_damage(taken)) {
-        attempts = Box::pin(upload_claims(operation, claims, reason)).await?;
+        attempts = upload_claims(operation, claims, reason).await?;
     }
 
     // The records of one instant appear together.
@@ -56,7 +56,7 @@ async fn upload_claims(operation: Operation<'_>, claims: &[Claim], reason: Backu
     let mut readable = Vec::new();
     let mut repositories = Vec::new();
     for claim in claims {
-        match Box::pin(prepare(operation, claim, &stored)).await {
+        match prepare(operation, claim, &stored).await {
             Ok(repository) => {
                 readable.push(claim);
                 repositories.push(repository);
@@ -68,14 +68,14 @@ async fn upload_claims(operation: Operation<'_>, claims: &[Claim], reason: Backu
         return Ok(attempts);
     }
 
-    let mut capture = Box::pin(Capture::new(operation.cluster, &readable, operation.timeout)).await?;
+    let mut capture = Capture::new(operation.cluster, &readable, operation.timeout).await?;
     let mut drafts = Vec::new();
     for (index, (claim, repository)) in readable.iter().zip(&repositories).enumerate() {
         let node = capture.node(index);
         let report = |count: u64| {
             (operation.progress)(format!("backing up {} on {node}: {}", claim.name, bytes(count)));
         };
-        let uploaded = Box::pin(capture.upload(index, repository, &report)).await;
+        let uploaded = capture.upload(index, repository, &report).await;
         match uploaded {
             Ok((files, consistency)) => {
                 let content = BackupContent::Claim(Box::new(describe(claim, files, consistency, &stored)));
@@ -87,15 +87,15 @@ async fn upload_claims(operation: Operation<'_>, claims: &[Claim], reason: Backu
     drop(capture);
 
     for backup in drafts {
-        attempts.push((backup.subject(), Box::pin(confirm(operation, backup)).await));
+        attempts.push((backup.subject(), confirm(operation, backup).await));
     }
     Ok(attempts)
 }
 
 pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> Result<Backup> {
-    let mut taken = Box::pin(upload_images(operation, reason)).await;
+    let mut taken = upload_images(operation, reason).await;
     if has_found_damage(&taken) {
-        taken = Box::pin(upload_images(operation, reason)).await;
+        taken = upload_images(operation, reason).await;
     }
 
     let backup = taken?;
@@ -105,15 +105,15 @@ pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> R
 
 async fn upload_images(operation: Operation<'_>, reason: BackupReason) -> Result<Backup> {
     let stored = operation.store.list().await?;
-    let repository = Box::pin(open_repository(operation, &BackupSubject::Images, &stored)).await?;
+    let repository = open_repository(operation, &BackupSubject::Images, &stored).await?;
 
     let worker = operation.cluster.own_worker();
     let taken_at = now();
     let report = |count: u64| (operation.progress)(format!("backing up the images: {}", bytes(count)));
-    let files = Box::pin(worker.back_up(Source::Live(FileLocation::Images), &repository, &report)).await?;
+    let files = worker.back_up(Source::Live(FileLocation::Images), &repository, &report).await?;
 
     let backup = draft(operation.store, BackupContent::Images(files), taken_at, worker.node, reason);
-    Box::pin(confirm(operation, backup)).await
+    confirm(operation, backup).await
 }
 
 /// Fails if the claim's files are out of reach.
@@ -127,7 +127,7 @@ async fn prepare(operation: Operation<'_>, claim: &Claim, stored: &Listing) -> R
         );
     }
 
-    Box::pin(open_repository(operation, &claim.subject(), stored)).await
+    open_repository(operation, &claim.subject(), stored).await
 }
 
 /// Creates the repository if it does not exist.
@@ -140,8 +140,8 @@ async fn open_repository(
     (operation.progress)(format!("backing up {subject}"));
     store.check_epoch().await?;
 
-    let repository = Box::pin(store.writable_repository(subject, stored)).await?;
-    Box::pin(operation.cluster.own_worker().init(&repository)).await?;
+    let repository = store.writable_repository(subject, stored).await?;
+    operation.cluster.own_worker().init(&repository).await?;
     Ok(repository)
 }
 
@@ -174,7 +174,10 @@ async fn confirm(operation: Operation<'_>, draft: Backup) -> Result<Backup> {
     ensure!(is_stored, "{} has not stored the snapshot that it reported", draft.node);
 
     (operation.progress)(format!("checking the backup of {subject}"));
-    Box::pin(operation.cluster.own_worker().check_sample(&repository))
+    operation
+        .cluster
+        .own_worker()
+        .check_sample(&repository)
         .await
         .with_context(|| format!("failed to check the repository `{}`", repository.location()))?;
 

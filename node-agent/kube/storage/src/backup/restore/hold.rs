@@ -44,7 +44,7 @@ pub async fn add(job: &Job, claim: &ClaimName) -> Result<()> {
 /// Holds a claim that is not local. Fails if it has a pod by the time that new ones are refused.
 pub async fn refuse_new_pods(cluster: &Cluster, job: &Job, claim: &ClaimName) -> Result<()> {
     add(job, claim).await?;
-    Box::pin(reconcile_holds(cluster)).await?;
+    reconcile_holds(cluster).await?;
     sleep(ADMISSION_DELAY).await;
 
     check_stoppable(claim, &claims::users(&cluster.client, claim).await?, false)
@@ -103,7 +103,7 @@ async fn try_to_stop(cluster: &Cluster, staged: &[StagedVolume], targets: &[Clai
         if let Some(volume) = staged.iter().find(|volume| volume.claim == *name) {
             pods.retain(|pod| node_name(pod).is_some());
             let returning = pods.iter().map(Rc::as_ref).filter(|pod| is_long_running(pod)).collect_vec();
-            Box::pin(consumers::stop_pods(client, &returning, Budgets::Ignore)).await?;
+            consumers::stop_pods(client, &returning, Budgets::Ignore).await?;
 
             // No pod runs on a lost volume. It is replaced because it may be on a dead node, or in a long backoff.
             if volume.is_lost {
@@ -142,7 +142,7 @@ pub async fn keep_only(cluster: &Cluster, job: &Job, incomplete: Vec<ClaimName>)
     .await?;
 
     // The controller repeats this regularly.
-    if let Err(error) = Box::pin(reconcile_holds(cluster)).await {
+    if let Err(error) = reconcile_holds(cluster).await {
         tracing::warn!("{}", explain(&error));
     }
     Ok(())
@@ -159,7 +159,7 @@ pub async fn reconcile_holds(cluster: &Cluster) -> Result<()> {
     let mut desired: BTreeMap<String, BTreeSet<String>> =
         labeled.iter().map(|namespace| (namespace.name_any(), BTreeSet::new())).collect();
     for name in jobs.iter().flat_map(|job| &job.status().held) {
-        let is_local = match Box::pin(claims::get(client, name)).await? {
+        let is_local = match claims::get(client, name).await? {
             Some(claim) => provision::is_local(client, &claim).await?,
             None => false,
         };

@@ -47,9 +47,9 @@ impl Target<'_> {
 
     /// The claim as it is, or as it would be created.
     async fn claim(&self, cluster: &Cluster) -> Result<Claim> {
-        match Box::pin(claims::get(&cluster.client, self.name)).await? {
+        match claims::get(&cluster.client, self.name).await? {
             Some(claim) => Ok(claim),
-            None => Box::pin(provision::preview(&cluster.client, self.name, self.origin()?)).await,
+            None => provision::preview(&cluster.client, self.name, self.origin()?).await,
         }
     }
 }
@@ -60,28 +60,28 @@ pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first
     for item in items {
         match item {
             RestoreItem::Claim { backup, target } => {
-                let files = Box::pin(StoredFiles::read(job, backup)).await?;
+                let files = StoredFiles::read(job, backup).await?;
                 ensure!(files.backup.claim().is_some(), "`{backup}` is not the backup of a claim");
                 targets.push(Target { name: target, files: Some(files) });
             }
             RestoreItem::Empty { target } => targets.push(Target { name: target, files: None }),
             RestoreItem::Images { backup } => {
-                let files = Box::pin(StoredFiles::read(job, backup)).await?;
+                let files = StoredFiles::read(job, backup).await?;
                 ensure!(files.backup.subject() == BackupSubject::Images, "`{backup}` has no images");
                 images.push(files);
             }
         }
     }
     for target in &targets {
-        Box::pin(check(cluster, job, target, save_first)).await?;
+        check(cluster, job, target, save_first).await?;
     }
-    Box::pin(stop_recreated(cluster, job, &targets)).await?;
+    stop_recreated(cluster, job, &targets).await?;
 
     for files in &images {
-        Box::pin(restore_images(cluster, job, files)).await?;
+        restore_images(cluster, job, files).await?;
     }
     for target in &targets {
-        let staged = Box::pin(stage(cluster, job, target, &target.demand(&targets))).await;
+        let staged = stage(cluster, job, target, &target.demand(&targets)).await;
         staged.map_err(|error| {
             let hint = format!("{} was not changed; if the backup is damaged, use an older one", target.name);
             if error.is::<Damaged>() { with_hint(&error, &hint) } else { error }
@@ -127,7 +127,7 @@ async fn stop_recreated(cluster: &Cluster, job: &Job, targets: &[Target<'_>]) ->
     let mut volumes = Vec::new();
     for target in targets {
         let Ok(origin) = target.origin() else { continue };
-        let Some(claim) = Box::pin(claims::get(&cluster.client, target.name)).await? else { continue };
+        let Some(claim) = claims::get(&cluster.client, target.name).await? else { continue };
         if origin.claim != claim.name || origin.uid == claim.uid() || claim.is_pending() {
             continue;
         }
@@ -153,7 +153,7 @@ async fn stop_recreated(cluster: &Cluster, job: &Job, targets: &[Target<'_>]) ->
             job.update(|status| status.incomplete.push(name.clone())).await?;
         }
     }
-    Box::pin(hold::stop_held(cluster, job, &volumes, &names)).await
+    hold::stop_held(cluster, job, &volumes, &names).await
 }
 
 /// Adds the images that a master lacks. Tags that exist keep their image.
@@ -169,17 +169,17 @@ async fn stage(cluster: &Cluster, job: &Job, target: &Target<'_>, demand: &Deman
     let name = target.name;
     let mut claim = target.claim(cluster).await?;
     if claim.is_pending() {
-        Box::pin(provision::run(cluster, job, &claim, target.origin()?, demand)).await?;
+        provision::run(cluster, job, &claim, target.origin()?, demand).await?;
         claim = existing_claim(cluster, name).await?;
     }
     let Some((volume, mut node)) = claim.local_volume() else {
-        return Box::pin(prepare_overwrite(cluster, job, target)).await;
+        return prepare_overwrite(cluster, job, target).await;
     };
 
     let is_lost = nodes::is_lost(cluster, &claim).await?;
     if is_lost {
         hold::add(job, name).await?;
-        node = Box::pin(nodes::place(cluster, name, Some(volume), demand)).await?;
+        node = nodes::place(cluster, name, Some(volume), demand).await?;
     }
 
     let worker = cluster.worker(&node).await?;
@@ -194,6 +194,6 @@ async fn stage(cluster: &Cluster, job: &Job, target: &Target<'_>, demand: &Deman
 /// Reads all data once, because a restore in place would find damage only after it has overwritten files.
 async fn prepare_overwrite(cluster: &Cluster, job: &Job, target: &Target<'_>) -> Result<()> {
     let files = target.files.as_ref().with_context(|| format!("{} has no local volume", target.name))?;
-    Box::pin(hold::refuse_new_pods(cluster, job, target.name)).await?;
+    hold::refuse_new_pods(cluster, job, target.name).await?;
     files.check(&cluster.own_worker(), &|text| job.progress(text)).await
 }

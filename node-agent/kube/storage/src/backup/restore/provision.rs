@@ -33,7 +33,7 @@ pub async fn is_local(client: &Client, claim: &Claim) -> Result<bool> {
 /// The claim that [`run`] would create. Fails if the API or the provisioner would refuse it. Changes nothing.
 pub async fn preview(client: &Client, name: &ClaimName, origin: &ClaimBackup) -> Result<Claim> {
     let params = PostParams { dry_run: true, ..PostParams::default() };
-    let object = Box::pin(create(client, name, origin, None, &params)).await?;
+    let object = create(client, name, origin, None, &params).await?;
     let claim = Claim {
         name: name.clone(),
         object,
@@ -65,18 +65,18 @@ pub async fn run(
 
     // The scheduler cannot choose the node of a local volume, because it places no pod of a held claim.
     let node = if is_local(client, planned).await? {
-        let node = Box::pin(nodes::place(cluster, name, None, demand)).await?;
+        let node = nodes::place(cluster, name, None, demand).await?;
         hold::add(job, name).await?;
         Some(
             find_node(client, &node).await?.with_context(|| format!("{node} has no Node object"))?.name_any(),
         )
     } else {
-        Box::pin(hold::refuse_new_pods(cluster, job, name)).await?;
+        hold::refuse_new_pods(cluster, job, name).await?;
         None
     };
 
     // A pod may have got a volume for the claim before the hold.
-    let current = Box::pin(claims::get(client, name)).await?;
+    let current = claims::get(client, name).await?;
     if current.as_ref().is_some_and(|claim| !claim.is_pending()) {
         return Ok(());
     }
@@ -89,7 +89,7 @@ pub async fn run(
     }
 
     if current.is_none() {
-        Box::pin(create(client, name, origin, node.as_deref(), &PostParams::default())).await?;
+        create(client, name, origin, node.as_deref(), &PostParams::default()).await?;
     } else if node.is_some() {
         let patch = MergePatch::annotation(SELECTED_NODE_ANNOTATION, node.as_deref());
         let api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &name.namespace);
@@ -100,7 +100,7 @@ pub async fn run(
         nodes::await_volume(cluster, name, job.timeout()).await?;
     } else {
         let claim = existing_claim(cluster, name).await?;
-        Box::pin(mount::hold(cluster, &claim, job.timeout())).await?.release().await;
+        mount::hold(cluster, &claim, job.timeout()).await?.release().await;
     }
     Ok(())
 }

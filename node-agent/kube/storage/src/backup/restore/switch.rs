@@ -55,7 +55,7 @@ pub async fn save(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> Result
         job.enter(JobStage::Saving).await?;
         let store = job.store().await.map_err(not_saved)?;
         let operation = Operation { cluster, store: &store, timeout: job.timeout(), progress: &progress };
-        let attempts = Box::pin(operation.back_up_locked(claims, BackupReason::BeforeRestore)).await;
+        let attempts = operation.back_up_locked(claims, BackupReason::BeforeRestore).await;
 
         for (subject, taken) in attempts.map_err(not_saved)? {
             let backup = taken.with_context(|| format!("failed to back up {subject}")).map_err(not_saved)?;
@@ -98,10 +98,10 @@ pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem]) -> Result<
         }
 
         if let Some(volume) = staged.iter().find(|volume| volume.claim == *name) {
-            let activated = Box::pin(activate(cluster, job, volume, backup.is_some())).await;
+            let activated = activate(cluster, job, volume, backup.is_some()).await;
             activated.with_context(|| format!("failed to replace the files of {name}"))?;
         } else if let Some(backup) = backup {
-            Box::pin(overwrite(cluster, job, name, backup)).await?;
+            overwrite(cluster, job, name, backup).await?;
         }
         if let Some(backup) = backup {
             retry(job.timeout(), async || annotate_volume(cluster, job, name, backup).await).await?;
@@ -146,10 +146,10 @@ async fn activate(cluster: &Cluster, job: &Job, staged: &StagedVolume, has_files
 }
 
 async fn overwrite(cluster: &Cluster, job: &Job, name: &ClaimName, backup: &str) -> Result<()> {
-    let files = Box::pin(StoredFiles::read(job, backup)).await?;
+    let files = StoredFiles::read(job, backup).await?;
     let claim = existing_claim(cluster, name).await?;
     ensure!(claim.pods.is_empty(), "a pod has started to use {name}; stop it, and restore again");
-    let mount = Box::pin(mount::hold(cluster, &claim, job.timeout())).await?;
+    let mount = mount::hold(cluster, &claim, job.timeout()).await?;
 
     mark_incomplete(job).await?;
     let restored =

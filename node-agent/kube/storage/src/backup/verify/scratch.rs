@@ -47,7 +47,7 @@ pub struct Volume {
 /// the repository's password.
 pub async fn choose_host(cluster: &Cluster, backup: &Backup, needed: u64) -> Result<Host> {
     let name = &backup.claim().context("the backup has no claim")?.claim;
-    let claim = Box::pin(claims::get(&cluster.client, name)).await?;
+    let claim = claims::get(&cluster.client, name).await?;
     let current = claim.as_ref().and_then(claims::Claim::local_volume);
     let home = current.map_or_else(|| backup.node.clone(), |(_, node)| node);
     let all = list(Api::<Node>::all(cluster.client.clone())).await?;

@@ -185,7 +185,7 @@ async fn budget_blocker(client: &Client, pods: &[Pod]) -> Result<Option<String>>
 /// Evicts those of `pods` that are on `node`, and describes one that is still there.
 async fn evict_from(client: &Client, pods: &[Pod], node: Option<&Node>) -> Option<String> {
     let pods: Vec<_> = pods.iter().filter(|pod| is_on(pod, node)).collect();
-    let evicted = Box::pin(stop_pods(client, &pods, Budgets::Respect)).await;
+    let evicted = stop_pods(client, &pods, Budgets::Respect).await;
     evicted.and_then(|()| require_stopped(pods.first().copied())).err().as_ref().map(describe)
 }
 
