@@ -25,7 +25,8 @@ use crate::world::{
 };
 use faults::Fault;
 
-const DEFAULT_FAULTS: u64 = 30;
+/// One [`Fault::shuffled_deck`], so that every kind of fault occurs.
+const DEFAULT_FAULTS: u64 = 15;
 /// How long the cluster has to heal by itself, before the test runs the command that `status` prints.
 const SELF_HEALING_TIMEOUT: Duration = Duration::from_mins(5);
 /// The time before the first check, so that the health from before a fault does not count as a recovery.

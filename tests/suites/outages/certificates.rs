@@ -14,11 +14,17 @@ use crate::kubernetes::workloads;
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, teardown};
 
 const LIFETIME: Duration = Duration::from_mins(8);
+/// Every certificate from the start expires within one lifetime. A process that still uses one then has two minutes to fail.
+const OBSERVATION: Duration = LIFETIME.saturating_add(Duration::from_mins(2));
+/// Nodes renew every two minutes, so the API serves this many certificates during the observation.
+const MIN_CERTIFICATES: usize = 5;
+/// Fewer requests cannot show a failure rate of 0.1 %.
+const MIN_REQUESTS: usize = 1000;
 const API_PORT: u16 = 6443;
 const NODE_EXPORTER_PORT: u16 = 19100;
 
 const SCENARIOS: &[Scenario] = &[
-    scenario("three lifetimes", &three_lifetimes_pass_unnoticed),
+    scenario("one lifetime", &lifetime_passes_unnoticed),
     scenario("second apply", &TestCluster::assert_converged),
     scenario("off past the expiry", &cluster_returns_after_the_expiry),
     teardown("destroy", &TestCluster::destroy_ok),
@@ -31,7 +37,7 @@ fn certificates_renew_themselves() {
     run_scenarios("certificates", &world, &[SETUP, SCENARIOS].concat());
 }
 
-fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
+fn lifetime_passes_unnoticed(world: &TestCluster) {
     let containers = app_containers(world);
     let units = invocations(world);
     database::start_writer(world);
@@ -39,10 +45,12 @@ fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
 
     let started = Instant::now();
     let mut served = BTreeSet::new();
-    while started.elapsed() < 3 * LIFETIME {
+    while started.elapsed() < OBSERVATION {
         served.extend(served_certificate(world, "masters-1", API_PORT));
         sleep(Duration::from_secs(30));
     }
+    // The database's writer is the slowest client.
+    world.await_kubectl(&["logs", "writer"], |log| log.lines().count() >= MIN_REQUESTS);
     let traffic = client.stop();
     let inserts = database::stop_writer(world);
 
@@ -51,10 +59,10 @@ fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
     workloads::assert_service_answers(world, "after-renewals");
     await_healthy(world);
 
-    assert!(served.len() >= 12, "the API served {} certificates", served.len());
+    assert!(served.len() >= MIN_CERTIFICATES, "the API served {} certificates", served.len());
     assert_eq!(invocations(world), units);
     for requests in [&traffic.api, &traffic.app, &inserts] {
-        assert!(requests.total >= 1000, "{requests:?}");
+        assert!(requests.total >= MIN_REQUESTS, "{requests:?}");
         assert!(requests.failures.len() * 1000 <= requests.total, "{:#?}", requests.failures);
     }
 }
