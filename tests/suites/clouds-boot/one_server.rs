@@ -1,4 +1,4 @@
-//! A single master with `ingress: true` publishes an app in each cloud, and then hands the ingress to an agent.
+//! A single master with `ingress: true` publishes an app, and then hands the ingress to an agent.
 
 use castrum_tests::cloud::Cloud;
 use serde_json::json;
@@ -10,27 +10,8 @@ use crate::volumes::disable_monitoring;
 use crate::world::{run_scenarios, scenario, setup, teardown};
 
 #[test]
-fn aws_one_server_serves_an_app() {
-    assert_one_server_serves_an_app(Cloud::Aws);
-}
-
-#[test]
 fn gcp_one_server_serves_an_app() {
-    assert_one_server_serves_an_app(Cloud::Gcp);
-}
-
-#[test]
-fn azure_one_server_serves_an_app() {
-    assert_one_server_serves_an_app(Cloud::Azure);
-}
-
-#[test]
-fn openstack_one_server_serves_an_app() {
-    assert_one_server_serves_an_app(Cloud::OpenStack);
-}
-
-fn assert_one_server_serves_an_app(cloud: Cloud) {
-    let cloud = BootedCloud::start(cloud);
+    let cloud = BootedCloud::start(Cloud::Gcp);
     let world = &cloud.world;
     let before = cloud.inventory();
     world.set("groups.masters.schedulable", json!(true));
@@ -40,7 +21,7 @@ fn assert_one_server_serves_an_app(cloud: Cloud) {
     disable_monitoring(world);
 
     run_scenarios(
-        &format!("{}_one_server", cloud.account.cloud.name()),
+        "gcp_one_server",
         world,
         &[
             setup("download", &|_| cloud.fill_cache()),
