@@ -27,6 +27,7 @@ CLOUDS := aws gcp azure openstack
 EMULATED := $(filter-out openstack,$(CLOUDS))
 # PROVIDERS=aws limits `make test-clouds-boot` and `make test-providers` to some providers.
 BOOTED := $(filter $(CLOUDS),$(or $(PROVIDERS),$(CLOUDS)))
+ALL_PROVIDERS := local libvirt metal $(CLOUDS)
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
@@ -184,13 +185,22 @@ bench-clouds: setup-test lint $(BENCH_CLOUDS:%=lint-%)
 SUITE = @MAKE="$(MAKE)" tests/scripts/suite.sh $@ $(TARGET)/test-logs
 
 check: ## Before a commit: format, lints, the crates' unit tests, and the checks of the docs
-	$(SUITE) setup-test format lint-scripts lint run-crates run-docs
+	$(SUITE) setup-test format lint-scripts lint run-inputs run-crates run-docs
 
 test: ## Before a merge: also the CLI, the simulator and one real cluster
-	$(SUITE) setup-test format lint-scripts lint run-unit run-sim run-smoke
+	$(SUITE) setup-test format lint-scripts lint run-inputs run-unit run-sim run-smoke
 
 test-all: ## Before a release: all suites but server-vm, soak and fuzz. A second run resumes the first
 	$(SUITE) --resume test test-providers $(SLOW_SUITES:%=test-%)
+
+# SINCE=REVISION selects the base. The default is the merge base with the upstream branch, or else with main.
+SELECTABLE_SUITES := providers $(SLOW_SUITES) server-vm soak fuzz
+LIST_AFFECTED = tests/scripts/inputs.sh changed '$(SINCE)' $(SELECTABLE_SUITES)
+list-affected: ## List the slow suites whose inputs have changed, and why; SINCE=REVISION sets the base
+	@suites=$$($(LIST_AFFECTED)) && echo "$${suites:-No input of a slow suite has changed.}"
+
+test-affected: list-affected ## Run those suites
+	$(SUITE) $(shell $(LIST_AFFECTED) | awk '{ print "test-" $$1 }')
 
 # The steps of the suite NAME after the build. The default is `run-NAME`.
 STEPS_providers := $(if $(filter libvirt metal,$(PROVIDERS)),setup-vm) $(addprefix run-unit-,$(filter $(CLOUDS),$(PROVIDERS))) \
@@ -340,13 +350,18 @@ run-unit:
 run-crates:
 	$(CARGO_TEST) --lib --bins -- --test-threads 4
 
+# A source archive has no repository in which to match the pathspecs.
+run-inputs:
+	test ! -e .git || tests/scripts/inputs.sh check $(SELECTABLE_SUITES) $(ALL_PROVIDERS:%=ci-%)
+	tests/scripts/inputs-test.sh
+
 run-docs: export CASTRUM_MODULES := docs layers
 run-sim run-docs:
 	$(CARGO_TEST) --test sim
 
 # The number of tests that run at once. Those that mostly wait for timers and rollouts leave room for a second cluster.
 CLUSTERS := 1
-run-backups run-e2e run-kubernetes run-resilience run-ssh run-software run-boot-aws: CLUSTERS := 2
+run-backups run-e2e run-kubernetes run-outages run-resilience run-ssh run-software run-boot-aws: CLUSTERS := 2
 # The programs that a suite takes from the release build: to check the agent's size and memory use, or for emulated machines.
 run-e2e run-kubernetes: OPTIMIZED := agent
 run-vm: OPTIMIZED := agent kube imager

@@ -19,17 +19,18 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     env:
-      # Beyond the job's timeout, so that no provider is skipped.
-      CASTRUM_CI_LAST_START: 999
+      CASTRUM_CI_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with: { persist-credentials: false }
+        # The history contains the base.
+        with: { persist-credentials: false, fetch-depth: 0 }
       - uses: ./.github/actions/setup
       - uses: actions/cache@55cc8345863c7cc4c66a329aec7e433d2d1c52a9 # v6.1.0
         with:
           key: gate-${{ hashFiles('Cargo.lock', 'Cargo.toml') }}
           path: ~/.cache/castrum-ci/debug/build
-      - run: .ci/run
+      # A release tests every provider.
+      - run: .ci/run ${{ github.ref_type == 'tag' && '--all-providers' || '' }}
       - if: failure()
         uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with: { name: logs-gate, path: ~/.cache/castrum-ci/test-logs }

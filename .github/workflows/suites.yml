@@ -1,4 +1,4 @@
-# The rest of `make test-all`, and the soak and fuzz runs, one suite on each runner.
+# The rest of `make test-all` with all providers, and the soak and fuzz runs, one suite on each runner.
 name: Slow suites
 
 on:
@@ -19,7 +19,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - id: list
-        run: make print-SLOW_SUITES | jq -Rr '"suites=\(split(" ") + ["soak", "fuzz"])"' >>"$GITHUB_OUTPUT"
+        run: make print-SLOW_SUITES | jq -Rr '"suites=\(split(" ") + ["providers", "soak", "fuzz"])"' >>"$GITHUB_OUTPUT"
 
   suite:
     needs: list

@@ -1,13 +1,13 @@
 #!/bin/bash
 # suite.sh SUITE LOG_DIR [--resume] STEP...: runs make targets in sequence, then prints their durations and a digest of any failures.
 # The suite continues after a failed `run-*` or `test*` step. It stops after any other failed step, such as the build.
-# With --resume, it leaves out the steps that have already passed with the same sources.
+# With --resume, it leaves out the steps that have already passed with the same inputs, which tests/inputs.txt lists.
 set -uo pipefail
 trap 'exit 130' INT
 mkdir -p "$2"
 suite=$1 logs=$(realpath "$2") resumes=false
 shift 2
-if [[ $1 == --resume ]]; then
+if [[ ${1:-} == --resume ]]; then
     shift
     [[ -z ${ONLY:-}${CASTRUM_FOCUS:-} ]] && git rev-parse HEAD &>/dev/null && resumes=true
 fi
@@ -25,12 +25,10 @@ fi
 
 add_row() { rows+=("$(printf '  %-24s %3d min %02d s  %s' "$1" $(($2 / 60)) $(($2 % 60)) "$3")"); }
 
-# Identifies what is tested: the commit, any uncommitted changes, and the choice of providers, stack and upstream mirror.
+# Identifies what the step tests: its input files, and the choice of providers, stack and upstream mirror.
 fingerprint() {
     {
-        git rev-parse HEAD
-        git diff --binary HEAD
-        git ls-files -z --others --exclude-standard | xargs -0r sha256sum
+        "$(dirname "$0")/inputs.sh" hash "${step#test-}"
         echo "${PROVIDERS:-} ${CASTRUM_TEST_STACK:-} ${CASTRUM_TEST_UPSTREAM:-}"
     } | sha256sum | cut -d' ' -f1
 }
@@ -44,7 +42,7 @@ print_digest() {
 
 for step in "$@"; do
     if $resumes; then
-        sources=$(fingerprint)
+        sources=$(fingerprint) || exit
         if earlier=$(grep -sm1 "^$sources $step " "$record"); then
             add_row "$step" "${earlier##* }" "passed earlier"
             continue

@@ -52,8 +52,9 @@ fn suites_continue_after_a_failure_and_resume_with_the_same_sources() {
 
     assert_eq!(run_after("touch ../test-b.fails"), "failed: test-a test-b test-c");
     assert_eq!(run_after("rm ../test-b.fails"), "passed: test-b");
+    assert_eq!(run_after(COMMIT), "passed:");
 
-    for change in [COMMIT, "echo >>Makefile", "touch untracked", "export PROVIDERS=aws"] {
+    for change in ["echo >>Makefile", "touch untracked", "export PROVIDERS=aws"] {
         assert_eq!(run_after(change), "passed: test-a test-b test-c", "{change}");
     }
 }
