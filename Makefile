@@ -170,7 +170,7 @@ bench: setup-test setup-vm setup-wireguard build $(if $(ONLY),,bench-clouds benc
 	$(TARGET)/debug/bench $(subst $(COMMA), ,$(ONLY))
 
 bench-autoscaler:
-	cargo bench --profile optimized --package castrum-autoscaler --bench decision
+	cargo bench --profile optimized --package castrum-watch --bench decision
 
 # Counts API calls, so it needs no optimized build. OpenStack is included while its testbed is up.
 BENCH_CLOUDS ?= $(EMULATED) $(if $(wildcard $(TARGET)/openstack/run/ready),openstack)

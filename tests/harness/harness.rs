@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_config::user_data::{UserDataInputs, user_data};
-use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::reconcile::{Engine, EngineError, Outcome, ProjectPort, Sites, UserDataByNode};
 use castrum_model::boot::BootConfig;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Peer;
@@ -23,6 +21,8 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Step};
 use castrum_provider::{Clock, Failure, FailureClass, Provider, UserData};
 use castrum_provider_sim::{Settings, Sim, World};
+use castrum_reconcile::cancel::{Cancel, Canceller};
+use castrum_reconcile::{Engine, EngineError, Outcome, ProjectPort, Sites, UserDataByNode};
 use castrum_state::events::{Events, Listener};
 
 use crate::cluster::{Cluster, site};

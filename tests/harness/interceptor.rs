@@ -15,8 +15,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 
 use async_trait::async_trait;
-use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::reconcile::{Engine, ProjectPort, Sites, UserDataByNode};
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Blob;
@@ -30,6 +28,8 @@ use castrum_provider::{
     Capabilities, Clock, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, Fleet, FleetEvent,
     NodeEndpoint, Observation, PowerControl, PowerState, Provider, Publication, RemoveOutcome,
 };
+use castrum_reconcile::cancel::{Cancel, Canceller};
+use castrum_reconcile::{Engine, ProjectPort, Sites, UserDataByNode};
 use castrum_state::events::{Events, Listener};
 
 use crate::cluster::site;

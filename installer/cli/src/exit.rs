@@ -1,6 +1,6 @@
 //! Exit codes, and the error message of a failed command. The code of a failure is the number of its [`ErrorClass`].
 
-use castrum_engine::ops::{Error, ErrorClass};
+use castrum_project::error::{Error, ErrorClass};
 use castrum_state::text::clean_lines;
 use itertools::Itertools;
 use serde_json::Value;

@@ -1,6 +1,6 @@
 //! Cancels a run on Ctrl-C (SIGINT) or SIGTERM.
 
-use castrum_engine::cancel::{Cancel, Canceller};
+use castrum_reconcile::cancel::{Cancel, Canceller};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::output;

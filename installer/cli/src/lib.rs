@@ -14,7 +14,7 @@ pub mod view;
 use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
-use castrum_engine::ops::ErrorClass;
+use castrum_project::error::ErrorClass;
 use clap::error::ContextKind;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
@@ -51,7 +51,7 @@ pub fn main() -> ExitCode {
         .and_then(|()| preferences::apply(&mut cli.global, &matches))
         .and_then(|()| commands::run(&mut cli))
         .unwrap_or_else(|error| exit::fail(&os_error::with_hint(error), &cli.global));
-    castrum_engine::ops::close_ssh_connections();
+    castrum_project::providers::close_ssh_connections();
     ExitCode::from(exit::finish(code, &cli.global))
 }
 

@@ -4,7 +4,7 @@
 
 use std::io::{self, ErrorKind};
 
-use castrum_engine::ops::Error;
+use castrum_project::error::Error;
 
 const OPENING: &str = " (os error ";
 

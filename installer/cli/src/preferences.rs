@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use castrum_engine::ops::Error;
+use castrum_project::error::Error;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use serde::Deserialize;

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::sync::{Arc, OnceLock};
 
-use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    Activity, Confirmation, Error, ErrorClass, Frontend, Notifier, PlanReport, PowerAction, Report,
-};
+use castrum_engine::ops::{Activity, Confirmation, Frontend, Notifier, PlanReport, PowerAction, Report};
 use castrum_model::names::ResourcePath;
 use castrum_planner::data_loss::DataLoss;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::Clock;
+use castrum_reconcile::cancel::Cancel;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::{clean, clean_lines};

@@ -6,20 +6,19 @@
 #[expect(dead_code, unused_imports, reason = "the tests of the API itself need the rest")]
 mod world;
 
-use std::assert_matches;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use std::{assert_matches, io};
 
 use async_trait::async_trait;
 use castrum_agent::api::Limits;
 use castrum_agent::identity::{Identity, join};
-use castrum_engine::client::{Dial, DirectDialer, MasterApiError, MasterClient, Stream};
 use castrum_model::names::{Digest, Role};
 use castrum_model::trust::{CLI_DNS, node_dns, role_dns};
 use castrum_model::wire::{JoinDecision, JoinResponse};
+use castrum_reconcile::client::{Dial, DirectDialer, MasterApiError, MasterClient, Stream};
 use castrum_state::keyring::tls::{ClientTls, TlsError};
 
 use world::{TestCluster, with_deadline};

@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use castrum_engine::fleet::shell::{Terminal, shell};
+use castrum_reconcile::fleet::shell::{Terminal, shell};
 use castrum_transport::{ExitStatus, Session};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};

@@ -9,13 +9,13 @@
 pub(crate) mod administrators;
 pub(crate) mod applied;
 pub(crate) mod approve;
-pub(crate) mod backups;
 pub(crate) mod billing;
 pub(crate) mod check;
 pub(crate) mod data_loss;
 pub(crate) mod emulation;
 mod evacuation;
 pub(crate) mod execute;
+pub(crate) mod fleet;
 pub(crate) mod frontend;
 mod infrastructure;
 pub(crate) mod intent;
@@ -33,8 +33,9 @@ mod upgrade_guard;
 pub(crate) mod volume_moves;
 
 use castrum_planner::plan::Progress;
+use castrum_project::error::Error;
 
-use crate::error::Error;
+use crate::backup::stages::bucket;
 use check::CheckedPlan;
 use execute::ApplyResult;
 use frontend::Confirmation;
@@ -49,7 +50,7 @@ pub(crate) async fn checked_plan<'a>(
 ) -> Result<CheckedPlan<'a>, Error> {
     let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
     let checked = Box::pin(plan.check(operation.frontend)).await?;
-    Box::pin(backups::bucket::check(checked.plan(), operation.frontend)).await?;
+    Box::pin(bucket::check(checked.plan(), operation.frontend)).await?;
     Ok(checked)
 }
 

@@ -1,26 +1,16 @@
-//! Runs plans against providers and nodes. A user interface calls [`ops`].
+//! The operations on a cluster, and their approval. A user interface calls [`ops`].
 //!
 //! Imports run one way:
 //!
 //! ```text
-//! ops ──▶ change ──▶ backup, offline_bundle ──▶ software ──▶ access ──▶ project ──▶ reconcile, fleet
+//! ops ──▶ backup::ops ──▶ change, backup::stages ──▶ backup, offline_bundle ──▶ software ──▶ access
 //! ```
 
 mod access;
 mod backup;
-pub mod cancel;
 mod change;
-pub mod client;
-mod error;
-mod files;
-pub mod fleet;
-pub mod installation;
 mod notifier;
 mod offline_bundle;
 pub mod ops;
-pub mod pin;
-mod project;
-pub mod reconcile;
-mod script;
 mod software;
 pub mod text;

@@ -17,7 +17,14 @@ use castrum_planner::software::{
     DeletedClaim, DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, ReleaseConflict,
     SkippedRelease, SoftwarePlan, ValueDigests, plan_software,
 };
+use castrum_project::add_ons::cloud::{Variables, image_tag, substitute};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::platform::PlatformSpec;
+use castrum_project::problems::refuse_problems;
+use castrum_project::{software_validation, values_files};
 use castrum_provider::SecretRef;
+use castrum_reconcile::Sites;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::kubernetes::refusals;
 use castrum_software::secrets::{KnownSecrets, PLACEHOLDER, placeholder};
@@ -29,16 +36,10 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{Environment, cache};
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
-use crate::error::{Error, ErrorClass};
-use crate::project::add_ons::cloud::{Variables, image_tag, substitute};
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
-use crate::project::problems::refuse_problems;
-use crate::project::{software_validation, values_files};
-use crate::reconcile::Sites;
 use images::ImageBuilder;
 use offline::{AssumedReleases, plan_without_cluster};
 

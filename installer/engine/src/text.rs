@@ -5,13 +5,7 @@ use castrum_model::names::Digest;
 use castrum_planner::change::Difference;
 use castrum_planner::lock::Attribute;
 use castrum_planner::safety::Violation;
-use castrum_provider::Failure;
-use castrum_state::text::{chain, clean};
-
-/// Converts a local error, such as an unreadable keyring, into a step failure that is not retried.
-pub(crate) fn denied(error: &dyn std::error::Error) -> Failure {
-    Failure::denied(chain(error))
-}
+use castrum_state::text::clean;
 
 /// Names the class of a change, plus its reversibility unless the change is reversible or forbidden.
 pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {

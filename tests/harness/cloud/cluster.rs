@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use castrum_engine::cancel::{Cancel, Canceller};
-use castrum_engine::reconcile::{Engine, Outcome, ProjectPort, Sites};
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Progress;
 use castrum_planner::planner::plan;
 use castrum_provider::{ProcessProvider, Provider};
 use castrum_provider_sim::World;
+use castrum_reconcile::cancel::{Cancel, Canceller};
+use castrum_reconcile::{Engine, Outcome, ProjectPort, Sites};
 use castrum_state::events::Events;
 
 use super::{Cloud, HybridProvider, MachinePairs, start_provider};
@@ -62,7 +62,7 @@ impl CloudCluster {
         let hybrid = Arc::new(HybridProvider::new(Arc::clone(&cloud), &world));
         let sites = Sites(BTreeMap::from([(site(), Arc::clone(&hybrid) as Arc<dyn Provider>)]));
         let wanted = castrum_planner::lock::ImageKey::all(&cluster.blueprint);
-        castrum_engine::pin::pin_images(&sites, &wanted, &mut cluster.record.pins)
+        castrum_project::pin::pin_images(&sites, &wanted, &mut cluster.record.pins)
             .await
             .expect("the account has images");
         let project = Arc::new(MemoryProject::new(cluster.record.clone()));

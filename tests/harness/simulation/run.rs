@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_engine::reconcile::Outcome;
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Role, Timestamp};
@@ -16,6 +15,7 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, StepReason};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
+use castrum_reconcile::Outcome;
 use castrum_state::events::{Events, Listener};
 use futures_util::future::join_all;
 use serde_json::json;

@@ -8,13 +8,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_engine::client::{DirectDialer, MasterClient};
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::status::{NodeStatus, Phase};
 use castrum_model::wire::{ReceivedStatus, WatchResponse};
 use castrum_provider::{PowerState, Provider};
 use castrum_provider_local::{LocalOptions, LocalProvider};
+use castrum_reconcile::client::{DirectDialer, MasterClient};
 use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::keyring::{KeyringFile, PersonalKeys, Unlock};

@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_engine::client::{DirectDialer, MasterClient};
 use castrum_model::network::AGENT_PORT;
 use castrum_provider::PowerState;
+use castrum_reconcile::client::{DirectDialer, MasterClient};
 use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::keyring::{KeyringFile, PersonalKeys, Unlock};

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use castrum_engine::reconcile::Outcome;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_planner::plan::{Action, Condition, Progress};
 use castrum_provider_sim::{Faults, Settings, SimEventKind};
+use castrum_reconcile::Outcome;
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::small;
 use castrum_tests::fixture::PlanFixture;

@@ -214,7 +214,7 @@ fn set_availability(harness: &Harness, nodes: &[&str], availability: Availabilit
     });
 }
 
-fn is_drained(outcome: &castrum_engine::reconcile::Outcome, node: &str) -> bool {
+fn is_drained(outcome: &castrum_reconcile::Outcome, node: &str) -> bool {
     let heartbeat = outcome.observed.nodes[&name(node)].heartbeat.as_ref().expect("a heartbeat");
     let reported = heartbeat.status.availability.as_ref();
     reported.is_some_and(|reported| {
@@ -245,7 +245,7 @@ fn draining_and_uncordoning_several_nodes_restarts_no_component() {
         }
         let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!((outcome.progress, recorder.started().len()), (Some(Progress::Converged), 3));
-        let all_active = |outcome: &castrum_engine::reconcile::Outcome| {
+        let all_active = |outcome: &castrum_reconcile::Outcome| {
             outcome.observed.nodes.values().all(|observed_node| {
                 observed_node.heartbeat.as_ref().expect("a heartbeat").status.availability.is_none()
             })

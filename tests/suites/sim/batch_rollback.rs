@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castrum_engine::reconcile::Outcome;
 use castrum_model::availability::{Availability, AvailabilityStatus, PinnedAvailability};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::package::LockedPackage;
@@ -14,6 +13,7 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Progress};
 use castrum_planner::safety::check_disruption;
 use castrum_provider_sim::{ComponentBehavior, Range, Settings, SimEventKind};
+use castrum_reconcile::Outcome;
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, blob};
 use castrum_tests::fixture::{PlanFixture, name};

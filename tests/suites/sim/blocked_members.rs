@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use castrum_engine::reconcile::Outcome;
 use castrum_model::membership::MemberList;
 use castrum_model::names::ResourceKind;
 use castrum_model::resource::UnobservedSite;
 use castrum_planner::plan::{Action, PlanFailure, Progress};
 use castrum_provider::Provider as _;
 use castrum_provider_sim::{Settings, SimEventKind, World};
+use castrum_reconcile::Outcome;
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, site, small, with_masters};
 use castrum_tests::fixture::{PlanFixture, machine, name};

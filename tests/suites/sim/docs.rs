@@ -124,7 +124,7 @@ fn every_alert_links_to_its_runbook_and_every_runbook_has_an_alert() {
 
 #[test]
 fn exit_codes_match_the_source() {
-    let source = [read("installer/cli/src/exit.rs"), read("installer/engine/src/error.rs")].concat();
+    let source = [read("installer/cli/src/exit.rs"), read("installer/project/src/error.rs")].concat();
     let values = source.lines().filter_map(|line| line.split(" = ").nth(1));
     let defined: BTreeSet<u8> =
         values.filter_map(|value| value.trim_end_matches([',', ';']).parse().ok()).collect();

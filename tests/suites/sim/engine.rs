@@ -24,7 +24,7 @@ fn machine(name: &str) -> ResourcePath {
     ResourcePath { site: site(), kind: ResourceKind::Machine, name: name.to_owned() }
 }
 
-fn failed_subjects(outcome: &castrum_engine::reconcile::Outcome) -> BTreeSet<String> {
+fn failed_subjects(outcome: &castrum_reconcile::Outcome) -> BTreeSet<String> {
     outcome.plan.failures.iter().map(|failure| failure.subject.to_string()).collect()
 }
 

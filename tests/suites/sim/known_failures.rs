@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castrum_engine::reconcile::Outcome;
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::lock::{StateChange, component_configs};
 use castrum_planner::plan::{FailureReason, Progress};
 use castrum_provider_sim::{ComponentBehavior, Settings, SimEventKind};
+use castrum_reconcile::Outcome;
 use castrum_tests::assertions::{assert_masters_one_at_a_time, published_nodes};
 use castrum_tests::cluster::{Cluster, blob, small, with_masters};
 use castrum_tests::fixture::name;

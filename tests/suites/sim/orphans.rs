@@ -63,7 +63,7 @@ impl KillCase {
             return outcome.map(|outcome| assert_eq!(outcome.progress, Some(Progress::Converged))).is_some();
         }
         let outcome = interceptor.run_until_killed(engine.converge(harness.desired())).await;
-        let ended = |outcome: Result<castrum_engine::reconcile::Outcome, _>| {
+        let ended = |outcome: Result<castrum_reconcile::Outcome, _>| {
             let outcome = outcome.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         };

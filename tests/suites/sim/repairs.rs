@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use castrum_engine::reconcile::Outcome;
 use castrum_model::hooks::Hooks;
 use castrum_model::names::Role;
 use castrum_planner::plan::{FailureReason, Progress};
 use castrum_provider_sim::{ComponentBehavior, Settings};
+use castrum_reconcile::Outcome;
 use castrum_tests::assertions::{assert_converged, published_nodes};
 use castrum_tests::cluster::{Cluster, blob, with_masters};
 use castrum_tests::fixture::name;

@@ -8,12 +8,14 @@ mod project;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use castrum_engine::ops::{Watch, WatchAlert, WatchPass};
+use castrum_engine::ops::{Watch, WatchPass};
 use castrum_model::names::{NodeName, ResourceKind, Timestamp};
 use castrum_provider_sim::{EPOCH, runtime};
 use castrum_tests::simulation::rng::SeededRng;
-use project::{Approver, MINUTE_MS, NODE_MILLICPUS, Pod, Project};
+use castrum_watch::alert::WatchAlert;
 use serde_json::json;
+
+use project::{Approver, MINUTE_MS, NODE_MILLICPUS, Pod, Project};
 
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 const BUDGET: usize = 2;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use castrum_engine::ops::Error;
+use castrum_project::error::Error;
 use castrum_state::store::is_stream;
 use clap::ArgMatches;
 use clap::parser::ValueSource;

@@ -3,7 +3,8 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use castrum_engine::ops::{Error, KubeconfigChoice};
+use castrum_engine::ops::KubeconfigChoice;
+use castrum_project::error::Error;
 use clap::Args;
 
 use super::keys::parse_user;

@@ -1,8 +1,9 @@
 //! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
-use castrum_engine::ops::{
-    self, ApplyOptions, ApplyResult, BlueprintEdit, Error, PlanReport, PlatformSpec, SavedPlan, UpgradeTarget,
-};
+use castrum_engine::ops::{self, ApplyOptions, ApplyResult, PlanReport, SavedPlan, UpgradeTarget};
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::error::Error;
+use castrum_project::platform::PlatformSpec;
 
 use super::{block_on, load, load_quietly, run_on};
 use crate::args::{self, Format, Global};

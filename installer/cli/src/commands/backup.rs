@@ -1,8 +1,9 @@
 //! `castrum backup` and `castrum etcd`.
 
 use castrum_engine::ops::{
-    self, BackupList, BackupOptions, BackupSource, Error, RestoreOptions, RestoreSelection, Restored,
+    self, BackupList, BackupOptions, BackupSource, RestoreOptions, RestoreSelection, Restored,
 };
+use castrum_project::error::Error;
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use castrum_engine::ops::{self, BundleInfo, Error};
+use castrum_engine::ops::{self, BundleInfo};
+use castrum_project::error::Error;
 
 use super::load;
 use crate::args::{BundleCreate, Global};

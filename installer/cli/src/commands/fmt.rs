@@ -2,7 +2,8 @@
 
 use castrum_config::document::fmt::format;
 use castrum_config::document::read;
-use castrum_engine::ops::{self, Error};
+use castrum_project::error::Error;
+use castrum_project::files::{read_blueprint, write_blueprint};
 use castrum_state::store::is_stream;
 
 use crate::args::{self, Global};
@@ -11,7 +12,7 @@ use crate::output::{note, print};
 
 pub fn run(args: &args::Fmt, global: &Global) -> Result<u8, Error> {
     let path = &global.file;
-    let original = ops::read_blueprint(path)?;
+    let original = read_blueprint(path)?;
     let formatted = format(&read(&path.display().to_string(), &original)).map_err(Error::invalid)?;
     let changed = formatted.as_bytes() != original;
     if is_stream(path) && !args.check {
@@ -20,7 +21,7 @@ pub fn run(args: &args::Fmt, global: &Global) -> Result<u8, Error> {
         note(&format!("{} would change\n", path.display()));
         return Ok(exit::DIFFERENCES);
     } else if changed {
-        ops::write_blueprint(path, &formatted)?;
+        write_blueprint(path, &formatted)?;
         note(&format!("formatted {}\n", path.display()));
     }
     Ok(exit::SUCCESS)

@@ -1,7 +1,8 @@
 //! `castrum image`.
 
-use castrum_engine::ops::{self, Error, ImageDeletion, ImageOptions, StoredImage};
+use castrum_engine::ops::{self, ImageDeletion, ImageOptions, StoredImage};
 use castrum_image::Target;
+use castrum_project::error::Error;
 
 use super::load_quietly;
 use crate::args::{Global, ImageBuild, ImageDelete, ImagePush, ImageTarget, KubeconfigFlags};

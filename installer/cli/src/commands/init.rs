@@ -4,8 +4,12 @@ use std::path::Path;
 
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
-use castrum_engine::ops::{self, Error};
+use castrum_engine::ops;
 use castrum_model::names::{ClusterName, SiteName};
+use castrum_project::error::Error;
+use castrum_project::files::write_blueprint;
+use castrum_project::providers::check_provider_name;
+use castrum_project::version_notes::{ClusterAge, support_notes};
 
 use crate::args::{self, Global};
 use crate::exit;
@@ -28,7 +32,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     }
 
     let provider = args.provider.as_deref().unwrap_or("local");
-    ops::check_provider_name(provider)?;
+    check_provider_name(provider)?;
     let mut text = template(&super::parse(args.name.as_deref().unwrap_or("demo"))?, provider)?;
     let mut version = stack.version.as_str();
     if provider == "local" {
@@ -40,8 +44,8 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         print(&text);
         return Ok(exit::SUCCESS);
     }
-    ops::write_blueprint(&global.file, &text)?;
-    note(&ops::support_notes(&stack, version, ops::ClusterAge::New, jiff::Timestamp::now()));
+    write_blueprint(&global.file, &text)?;
+    note(&support_notes(&stack, version, ClusterAge::New, jiff::Timestamp::now()));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
 }
@@ -67,7 +71,7 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
     if global.file == Path::new("-") {
         print(&text);
     } else {
-        ops::write_blueprint(&global.file, &text)?;
+        write_blueprint(&global.file, &text)?;
         note(&format!("created `{}`\n", global.file.display()));
     }
 

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::Stack;
-use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
+use castrum_engine::ops::{self, Inspection, Watcher};
 use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Plan;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::version_notes::ClusterAge;
 use castrum_software::kubernetes::overview::overview;
 use castrum_state::text::clean;
 
@@ -81,7 +84,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 
     let cluster = view(&context.stack, &inspection);
     // They come last, so that the first lines show the causes of an outage.
-    let warnings = context.platform().version_notes(cluster.record, ops::ClusterAge::Existing)
+    let warnings = context.platform().version_notes(cluster.record, ClusterAge::Existing)
         + &inspection.warnings()
         + &ops::alert_warnings(&context, &inspection.api).await;
 
@@ -181,7 +184,7 @@ fn check_filter(filter: &Filter, blueprint: &Blueprint, record: Option<&ClusterR
 
 pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let (_, desired) = context.resolve(context.record()?).await?;
+    let desired = ops::desired_cluster(&context).await?;
     let default = if global.output == Format::Table { GraphFormat::Dot } else { GraphFormat::Json };
     let text = graph_text(&desired, &context.stack, args.format.unwrap_or(default));
     if args.format.is_none() && global.output == Format::Yaml {

@@ -1,8 +1,10 @@
 //! `castrum run list`, `events` and `timeline`.
 
-use castrum_engine::ops::{self, Error, JournalWatch};
+use castrum_engine::ops::{self, JournalWatch};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
+use castrum_project::error::Error;
+use castrum_project::files::{check_replaceable, write_file};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 use castrum_state::store::runs;
@@ -85,8 +87,8 @@ pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error
         Error::other("there is no such run in the journal").hint("`castrum run list` lists the runs")
     })?;
     if let Some(path) = &args.svg {
-        ops::check_replaceable(path, "an SVG image", |start| start.starts_with("<svg"))?;
-        ops::write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;
+        check_replaceable(path, "an SVG image", |start| start.starts_with("<svg"))?;
+        write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;
     }
     print_view(global, SystemClock.now(), |opts| timeline_text(&timeline, opts), || timeline_json(&timeline));
     Ok(exit::SUCCESS)

@@ -1,6 +1,8 @@
 //! `castrum keys`.
 
-use castrum_engine::ops::{self, AdminCert, AdminCertOptions, Context, Error, ErrorClass, KeyList};
+use castrum_engine::ops::{self, AdminCert, AdminCertOptions, KeyList};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_transport::command_line;
 
 use super::apply::summarize;

@@ -6,7 +6,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use castrum_engine::ops::{self, Error, Kubeconfig, KubeconfigOptions};
+use castrum_engine::ops::{self, Kubeconfig, KubeconfigOptions};
+use castrum_project::error::Error;
+use castrum_project::providers::close_ssh_connections;
 use castrum_software::helm::{inheritable_file, inherited_path};
 
 use super::{load_quietly, run_on};
@@ -62,7 +64,7 @@ pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     let issued = runtime.block_on(ops::issue_kubeconfig(&context, options))?;
     if issued.unreachable.is_none() {
         runtime.shutdown_background();
-        ops::close_ssh_connections();
+        close_ssh_connections();
         let file = inheritable_file(issued.text.as_bytes()).map_err(cannot_run)?;
         return Err(cannot_run(kubectl_command(&program, args, &file).exec()));
     }

@@ -1,6 +1,7 @@
 //! `castrum logs`.
 
-use castrum_engine::ops::{self, Error, LogQuery, UserAccess};
+use castrum_engine::ops::{self, LogQuery, UserAccess};
+use castrum_project::error::Error;
 
 use super::load_quietly;
 use crate::args::{Format, Global, Logs};

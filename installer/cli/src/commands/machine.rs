@@ -1,7 +1,8 @@
 //! `castrum node power` and `castrum node console`, which reach a node's machine through its provider.
 
-use castrum_engine::ops::{self, Error, NodeConsole, PowerAction, PowerChange, PowerOptions};
+use castrum_engine::ops::{self, NodeConsole, PowerAction, PowerChange, PowerOptions};
 use castrum_model::names::NodeName;
+use castrum_project::error::Error;
 use castrum_provider::{BootDevice, PowerState};
 
 use super::{load_quietly, parse};

@@ -23,7 +23,10 @@ mod watch;
 
 use std::str::FromStr;
 
-use castrum_engine::ops::{self, Context, Error, ErrorClass};
+use castrum_engine::ops;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::variables::read_variables;
 use tokio::runtime::Runtime;
 
 use crate::args::{Bundle, Cli, Command, Global, Image, Provider, Run, State};
@@ -32,7 +35,7 @@ use crate::output::{note, print, print_document};
 use crate::view::json::{self, Document};
 
 pub fn run(cli: &mut Cli) -> Result<u8, Error> {
-    cli.global.inputs = ops::read_variables(&cli.global.variable_files, &cli.global.variables)?;
+    cli.global.inputs = read_variables(&cli.global.variable_files, &cli.global.variables)?;
     if let Some(path) = cli.command.positional_blueprint() {
         cli.global.file.clone_from(path);
     }

@@ -3,12 +3,14 @@
 use std::io::{ErrorKind, IsTerminal as _};
 use std::path::Path;
 
-use castrum_engine::fleet::shell;
-use castrum_engine::ops::{self, AvailabilityOptions, Context, Error, ErrorClass, LogQuery};
-use castrum_engine::reconcile::Outcome;
+use castrum_engine::ops::{self, AvailabilityOptions, LogQuery};
 use castrum_model::availability::Availability;
 use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::Outcome;
+use castrum_reconcile::fleet::shell;
 use castrum_state::text::clean;
 use castrum_transport::ExitStatus;
 

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use castrum_engine::ops::{self, ApplyOptions, BlueprintEdit, Context, Error, NewRelease};
+use castrum_engine::ops::{self, ApplyOptions, NewRelease};
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 

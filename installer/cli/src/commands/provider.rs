@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use castrum_engine::ops::{self, Error, ErrorClass, ProviderCheckOptions, ProviderCheckResult};
+use castrum_engine::ops::{self, ProviderCheckOptions, ProviderCheckResult};
+use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::Clock as _;
 use castrum_provider::conformance::Verdict;
 use castrum_state::clock::SystemClock;

@@ -1,6 +1,7 @@
 //! `castrum state`: commands that repair a project's state.
 
-use castrum_engine::ops::{self, Error};
+use castrum_engine::ops;
+use castrum_project::error::Error;
 use castrum_state::store::describe_lease;
 
 use super::{load, load_quietly};

@@ -2,9 +2,11 @@
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Findings;
-use castrum_engine::ops::{self, Context, Error, ErrorClass};
+use castrum_engine::ops;
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::Role;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use serde_json::Value;
 
 use crate::args::{Format, Global};

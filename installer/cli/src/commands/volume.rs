@@ -1,6 +1,8 @@
 //! `castrum volume`.
 
-use castrum_engine::ops::{self, Context, Error};
+use castrum_engine::ops;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 
 use super::{load_quietly, parse};
 use crate::args::{Global, Volume};

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    self, Activity, Confirmation, Error, Frontend, Notifier, Report, StateLocation, Watch, WatchAlert,
-    WatchPass,
-};
+use castrum_engine::ops::{self, Activity, Confirmation, Frontend, Notifier, Report, Watch, WatchPass};
 use castrum_model::names::NodeName;
+use castrum_project::applied_inputs::StateLocation;
+use castrum_project::error::Error;
+use castrum_project::files::write_file;
 use castrum_provider::Clock as _;
+use castrum_reconcile::cancel::Cancel;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::clean;
+use castrum_watch::alert::WatchAlert;
 
 use super::run_on;
 use crate::args::{self, Format, Global};
@@ -83,7 +84,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
 /// On a master, writes the file that the component's health check reads. That check reports a missing file.
 fn report_readiness(args: &args::Watch, status: &str) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY").filter(|_| args.on_master.is_some()) {
-        let _ = ops::write_file(&Path::new(&directory).join("status"), status.as_bytes(), 0o600);
+        let _ = write_file(&Path::new(&directory).join("status"), status.as_bytes(), 0o600);
     }
 }
 

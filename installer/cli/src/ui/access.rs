@@ -12,8 +12,8 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use castrum_engine::ops::Error;
 use castrum_model::names::Digest;
+use castrum_project::error::Error;
 use ring::rand::{self, SystemRandom};
 use serde_json::{Value, json};
 

@@ -9,7 +9,7 @@ use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use castrum_engine::ops::Error;
+use castrum_project::error::Error;
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::Value;

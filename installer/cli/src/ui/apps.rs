@@ -4,7 +4,8 @@
 use axum::extract::{Query, State};
 use axum::routing::get;
 use axum::{Json, Router};
-use castrum_engine::ops::{self, ApiAccess, Error, KubeconfigChoice, LogQuery, UserAccess};
+use castrum_engine::ops::{self, ApiAccess, KubeconfigChoice, LogQuery, UserAccess};
+use castrum_project::error::Error;
 use castrum_software::kubernetes::browse::{self, ContainerRun, KINDS, Kind};
 use castrum_software::kubernetes::scope::Scope;
 use futures_util::future::join_all;

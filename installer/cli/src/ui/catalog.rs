@@ -5,9 +5,10 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::{Query, State};
-use castrum_engine::ops::{
-    self, ApplyOptions, BlueprintEdit, ChartRepositories, Error, Frontend, NewRelease,
-};
+use castrum_engine::ops::{self, ApplyOptions, Frontend, NewRelease};
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::context::ChartRepositories;
+use castrum_project::error::Error;
 use itertools::Itertools;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};

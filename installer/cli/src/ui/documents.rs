@@ -1,7 +1,7 @@
 //! Extends the JSON views of the CLI with what only the dashboard shows.
 
 use castrum_config::stack::Stack;
-use castrum_engine::ops::{self, BackupHealth, Context, Error, Frontend, Inspection};
+use castrum_engine::ops::{self, BackupHealth, Frontend, Inspection};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
@@ -10,6 +10,8 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::software::ReleaseInfo;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::store::{Project, runs};
 use serde_json::{Value, json};
 

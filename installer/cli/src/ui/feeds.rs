@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
-use castrum_engine::ops::{self, Context, Diagnosis, Error};
+use castrum_engine::ops::{self, Diagnosis};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::store::Project;
 use futures_util::{Stream, stream};
 use serde::{Deserialize, Serialize};

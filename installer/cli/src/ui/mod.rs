@@ -20,7 +20,9 @@ mod worker;
 use std::io;
 use std::net::Ipv4Addr;
 
-use castrum_engine::ops::{Context, Error, ErrorClass, UserAccess};
+use castrum_engine::ops::UserAccess;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use tokio::net::TcpListener;
 
 use crate::args::{self, Global};

@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
-use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    self, Confirmation, Context, Error, ErrorClass, Frontend, KubeconfigChoice, Notifier, Report, UserAccess,
-};
+use castrum_engine::ops::{self, Confirmation, Frontend, KubeconfigChoice, Notifier, Report, UserAccess};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::variables::reread_variables;
+use castrum_reconcile::cancel::Cancel;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -64,7 +65,7 @@ impl Worker {
     {
         let Self { blueprint, inputs } = self.clone();
         on_thread(move |viewer| {
-            let context = Context::load(&blueprint, &ops::reread_variables(&inputs)?)?.observer();
+            let context = Context::load(&blueprint, &reread_variables(&inputs)?)?.observer();
             run_on(runtime(&context.blueprint)?, operation(&context, viewer))
         })
         .await

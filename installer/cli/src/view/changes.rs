@@ -1,6 +1,8 @@
 //! Configuration changes and their impact (such as a restart), the result of the disruption check, and the version
 //! changes of an upgrade.
 
+use std::collections::BTreeSet;
+
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_engine::ops::{BaseRevision, BilledItem, PinChanges, PlanReport};
 use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
@@ -14,7 +16,6 @@ use castrum_planner::software::SoftwarePlan;
 use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::text::clean;
 use serde_json::Value;
-use std::collections::BTreeSet;
 
 use super::Opts;
 use super::diff::object_lines;

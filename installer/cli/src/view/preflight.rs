@@ -1,12 +1,13 @@
 //! `castrum preflight`: the paths between sites, one row per node, then each failed check with its hint.
 
-use castrum_engine::ops::{Error, SiteFailure};
+use castrum_engine::ops::SiteFailure;
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport, ROUTE_HINT};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::health::{AgentReachability, MachineState};
+use castrum_project::error::Error;
 use castrum_state::text::clean;
 use serde_json::Value;
 

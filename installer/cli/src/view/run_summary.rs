@@ -24,7 +24,7 @@ pub struct RunSummary<'a> {
     /// The last observed state of the cluster.
     pub cluster: ClusterView<'a>,
     /// The failures of the software steps and of the final health check.
-    pub errors: &'a [castrum_engine::ops::Error],
+    pub errors: &'a [castrum_project::error::Error],
     pub events: &'a [Event],
     /// The blueprint path as the user typed it.
     pub blueprint: &'a str,

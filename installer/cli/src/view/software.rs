@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use castrum_engine::ops::Error;
 use castrum_planner::health::ReleaseProblem;
 use castrum_planner::software::{ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan};
+use castrum_project::error::Error;
 use castrum_state::text::clean;
 use itertools::Itertools;
 

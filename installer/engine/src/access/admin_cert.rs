@@ -6,7 +6,11 @@ use std::path::Path;
 use castrum_config::stack::KubernetesStack;
 use castrum_model::trust::node_dns;
 use castrum_planner::lock::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::write_file;
 use castrum_provider::NodeEndpoint;
+use castrum_reconcile::reach;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{IssuedCertificate, Keyring};
 use castrum_state::store::Project;
@@ -14,10 +18,7 @@ use ring::rand::SystemRandom;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::write_file;
-use crate::project::context::Context;
-use crate::reconcile::reach;
+use super::context::ClusterAccess as _;
 
 /// The admin router of one master.
 #[derive(Serialize, JsonSchema)]

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::trust::node_dns;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::stack_features::require_component;
 use castrum_state::keyring::trust::unix_seconds;
 use futures_util::future::{join_all, select_ok};
 use reqwest::header::CONTENT_TYPE;
@@ -17,11 +20,9 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::admin_cert::{issuing_keyring, router_endpoints};
+use super::context::ClusterAccess as _;
 use super::node::NodeAccess;
 use super::tunnel::LocalForward;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::Context;
-use crate::project::stack_features::require_component;
 
 /// The name and the lifetime in seconds of the client certificate, which exists only in memory. The routers accept alerts
 /// only under this name.

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::SiteName;
 use castrum_planner::lock::ClusterRecord;
+use castrum_project::providers::SSH_POOL;
 use castrum_provider::Failure;
 use castrum_provider_ssh::SshOptions;
+use castrum_reconcile::fleet::Bastions;
 use castrum_state::text::{chain, clean};
 use castrum_transport::Bastion;
 
-use crate::fleet::Bastions;
 use crate::notifier::Notifier;
-use crate::project::providers::SSH_POOL;
 
 /// The bastions of the declared sites, and of the former sites in `record`. Connects to none of them.
 pub(super) fn site_bastions(blueprint: &Blueprint, base_dir: &Path, record: &ClusterRecord) -> Bastions {

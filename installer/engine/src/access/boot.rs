@@ -10,11 +10,11 @@ use castrum_planner::event::EventKind;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{FailureReason, PlanFailure, StepId};
 use castrum_provider::{Console, Failure, PowerState};
+use castrum_reconcile::{Engine, Outcome, Sites};
 use castrum_state::text::clean;
 use futures_util::future::join_all;
 
 use super::site_preflight::is_cloud;
-use crate::reconcile::{Engine, Outcome, Sites};
 
 /// How many console lines a diagnosis keeps.
 const CONSOLE_LINES: usize = 15;

@@ -1,29 +1,48 @@
-//! The methods through which a [`Context`] reaches its infrastructure. Those in `project` contact nothing but the state.
+//! The methods through which a [`Context`] reaches its infrastructure. Its own methods contact nothing but the state.
 
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_reconcile::Sites;
+use castrum_reconcile::fleet::Bastions;
 
 use super::bastions::site_bastions;
 use super::environment::Environment;
 use super::sites::SiteOpener;
-use crate::error::Error;
-use crate::fleet::Bastions;
-use crate::project::context::Context;
-use crate::reconcile::Sites;
 
-impl Context {
-    pub(crate) fn environment(&self) -> Environment {
+pub(crate) trait ClusterAccess {
+    fn environment(&self) -> Environment;
+
+    /// Whether the stack is Kubernetes, and the nodes are neither simulated nor assumed.
+    fn has_kubernetes_api(&self) -> bool;
+
+    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
+    fn require_machines(&self, limitation: &str) -> Result<(), Error>;
+
+    fn bastions(&self, record: &ClusterRecord) -> &Bastions;
+
+    /// See [`SiteOpener::open_all`].
+    async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error>;
+
+    /// The providers and the desired cluster, with placeholders for anything that `record` does not pin yet.
+    async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error>;
+
+    /// The desired cluster, and the resources that its providers list. Contacts no node agent.
+    async fn observe_sites(&self, record: &ClusterRecord) -> Result<(Desired, Observed), Error>;
+}
+
+impl ClusterAccess for Context {
+    fn environment(&self) -> Environment {
         Environment::of(&self.blueprint)
     }
 
-    /// Whether the stack is Kubernetes, and the nodes are neither simulated nor assumed.
-    pub(crate) fn has_kubernetes_api(&self) -> bool {
+    fn has_kubernetes_api(&self) -> bool {
         self.stack.kubernetes().is_some() && self.environment().has_machines() && !self.is_checkout
     }
 
-    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
-    pub(crate) fn require_machines(&self, limitation: &str) -> Result<(), Error> {
+    fn require_machines(&self, limitation: &str) -> Result<(), Error> {
         if self.environment().has_machines() {
             return Ok(());
         }
@@ -31,12 +50,11 @@ impl Context {
             .hint("use a site with another provider than `sim`"))
     }
 
-    pub(crate) fn bastions(&self, record: &ClusterRecord) -> &Bastions {
+    fn bastions(&self, record: &ClusterRecord) -> &Bastions {
         self.bastions.get_or_init(|| site_bastions(&self.blueprint, &self.base_dir, record))
     }
 
-    /// See [`SiteOpener::open_all`].
-    pub(crate) async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error> {
+    async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error> {
         let opener = SiteOpener {
             blueprint: &self.blueprint,
             stack: &self.stack,
@@ -50,17 +68,21 @@ impl Context {
         opener.open_all(record).await
     }
 
-    /// The providers and the desired cluster, with placeholders for anything that `record` does not pin yet.
-    pub async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error> {
+    async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error> {
         let record = self.platform().record_with_placeholders(record);
         let sites = self.sites(&record).await?;
         let desired = self.desired(&record, &sites)?;
         Ok((sites, desired))
     }
 
-    /// The desired cluster, and the resources that its providers list. Contacts no node agent.
-    pub(crate) async fn observe_sites(&self, record: &ClusterRecord) -> Result<(Desired, Observed), Error> {
+    async fn observe_sites(&self, record: &ClusterRecord) -> Result<(Desired, Observed), Error> {
         let (sites, desired) = self.resolve(Some(record.clone())).await?;
         Ok((desired, Observed { resources: sites.observe().await.resources, ..Observed::default() }))
     }
+}
+
+/// The cluster that the blueprint describes, with placeholders for anything that is not pinned yet.
+pub async fn desired_cluster(context: &Context) -> Result<Desired, Error> {
+    let (_, desired) = context.resolve(context.record()?).await?;
+    Ok(desired)
 }

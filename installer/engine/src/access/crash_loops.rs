@@ -8,12 +8,12 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::health::{CrashLoop, crash_loops};
 use castrum_planner::observed::Observed;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::Engine;
 use castrum_state::text::clean;
 use tokio::time::timeout;
 
 use super::health::API_POLL_INTERVAL;
-use crate::error::{Error, ErrorClass};
-use crate::reconcile::Engine;
 
 /// Announces each crash loop once, and knows how long it has lasted.
 pub(crate) struct CrashLoopWatch<'a> {

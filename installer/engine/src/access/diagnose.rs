@@ -13,16 +13,16 @@ use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::health::{Cause, ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_project::context::Context;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
+use castrum_reconcile::fleet::RealFleet;
+use castrum_reconcile::{endpoints, reach};
 use castrum_state::text::{chain, clean};
 use castrum_transport::{Limits, SshError};
 use futures_util::future::join_all;
 
-use super::environment::real_fleet;
+use super::fleet::real_fleet;
 use super::moved_hosts::{member_address, recorded_address};
-use crate::fleet::RealFleet;
-use crate::project::context::Context;
-use crate::reconcile::{endpoints, reach};
 
 const MAX_PROBED_NODES: usize = 5;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,10 +1,9 @@
-//! Selects the real or the simulated implementation of time, access to nodes, artifacts and data.
+//! Selects the real or the simulated implementation of time, artifacts and data.
 //!
 //! A blueprint with a `sim` site runs in virtual time, and its nodes need no software.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 
 use castrum_artifacts::{ArtifactError, Cache};
 use castrum_config::blueprint::Blueprint;
@@ -12,22 +11,18 @@ use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
 use castrum_model::names::Digest;
 use castrum_planner::lock::{ClusterRecord, Pins, upgrade_pins};
-use castrum_provider::Fleet;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::pin::{
+    Fetcher, PinError, changed_archives, local_agent, pin_programs, require_builds, unpinned,
+};
+use castrum_project::platform::PlatformSpec;
+use castrum_project::providers::SIM;
+use castrum_project::variables::composed_document;
 use castrum_state::events::Events;
-use castrum_state::keyring::trust::Trust;
 use castrum_state::store::{is_stream, read_blueprint};
 use tokio::runtime::{Builder, Runtime};
 
-use super::backup_store::{default_storage, own_store, project_storage};
 use super::upstream::{packaged_version_hint, pin_upstream_variants, resolve_for_apply};
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
-use crate::pin::{Fetcher, PinError, changed_archives, local_agent, pin_programs, require_builds, unpinned};
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
-use crate::project::providers::{SIM, ssh_options};
-use crate::project::variables::composed_document;
-use crate::reconcile::{Noop, Sites};
 
 /// What the world outside this process offers to a cluster. Operations ask it for what they need.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -85,75 +80,6 @@ pub fn runtime_for_loaded(blueprint: &Blueprint) -> Result<Runtime, Error> {
 /// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.
 pub fn runtime_for_provider(provider: Option<&str>) -> Result<Runtime, Error> {
     provider.map_or(Environment::Real, Environment::of_provider).runtime()
-}
-
-/// Access to the nodes for observing. Without a keyring, real nodes are not contacted and report nothing.
-pub(crate) fn observer_fleet(
-    context: &Context,
-    record: &ClusterRecord,
-    sites: &Sites,
-    trust: Option<&Arc<Trust>>,
-) -> Result<Arc<dyn Fleet>, Error> {
-    Ok(match (sites.simulated_fleet(), trust) {
-        (Some(fleet), _) => fleet,
-        (None, Some(trust)) => Arc::new(real_fleet(context, record, trust)?),
-        (None, None) => Arc::new(Noop),
-    })
-}
-
-/// Access to the nodes for a run, which can also upload the snapshots of a pending restore.
-pub(crate) fn run_fleet(
-    context: &Context,
-    record: &ClusterRecord,
-    sites: &Sites,
-    trust: &Arc<Trust>,
-    manifest_sync_scope: ManifestSyncScope,
-    compare_state: bool,
-) -> Result<Arc<dyn Fleet>, Error> {
-    if let Some(fleet) = sites.simulated_fleet() {
-        return Ok(fleet);
-    }
-
-    let mut snapshots = BTreeMap::new();
-    for restore in record.state.restores().values() {
-        let stores = [
-            own_store(context, record, project_storage(context)?)?,
-            own_store(context, record, default_storage(context)?)?,
-        ];
-        snapshots.insert(restore.snapshot.digest.clone(), (stores, restore.backup.clone()));
-    }
-
-    let options = fleet_options(context, record, trust)?;
-    Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, compare_state, ..options })))
-}
-
-/// Access to the nodes of a real cluster, over SSH and the node agent's API.
-pub(crate) fn real_fleet(
-    context: &Context,
-    record: &ClusterRecord,
-    trust: &Arc<Trust>,
-) -> Result<RealFleet, Error> {
-    Ok(RealFleet::new(fleet_options(context, record, trust)?))
-}
-
-fn fleet_options(
-    context: &Context,
-    record: &ClusterRecord,
-    trust: &Arc<Trust>,
-) -> Result<FleetOptions, Error> {
-    context.require_machines("do not accept SSH logins")?;
-    let tls = trust.tls().with_class(ErrorClass::Other)?;
-    Ok(FleetOptions {
-        cluster: record.pins.cluster_id.clone(),
-        trust: Arc::clone(trust),
-        blobs: cache()?,
-        snapshots: BTreeMap::new(),
-        ssh: ssh_options(context.base_dir.clone())?,
-        bastions: context.bastions(record).clone(),
-        tls,
-        manifest_sync_scope: ManifestSyncScope::Nothing,
-        compare_state: false,
-    })
 }
 
 /// The record, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.

@@ -8,19 +8,20 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::health::{ClusterHealth, NodeHealth, ObservedApi};
 use castrum_planner::observed::Observed;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::Engine;
 use castrum_software::Installer as _;
 use castrum_software::kubernetes::health::nodes;
 use castrum_software::kubernetes::probe::ProbeRequest;
 use castrum_state::text::clean;
 use tokio::time::{Instant, sleep};
 
+use super::context::ClusterAccess as _;
 use super::crash_loops::CrashLoopWatch;
+use super::deadline::within;
 use super::kubernetes::{has_software, kubernetes, release_infos, resolve_urls};
 use super::volumes::lost_among;
-use super::within;
-use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
-use crate::reconcile::Engine;
 
 /// The pause between two observations of the API while a command waits for health.
 pub(crate) const API_POLL_INTERVAL: Duration = Duration::from_secs(2);

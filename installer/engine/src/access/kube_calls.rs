@@ -14,14 +14,13 @@ use castrum_model::manifest::ACTIVE_DIR;
 use castrum_model::names::NodeName;
 use castrum_model::secrets::SECRETS_DIR;
 use castrum_model::volumes::StorageReport;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_reconcile::script::ScriptRunner;
 use castrum_state::text::clean;
 use castrum_transport::{Chunk, Session, Stdin, command_line};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
-
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::script::ScriptRunner;
 
 const REGISTRY_SCRIPT: &str = include_str!("kube_calls/registry.sh");
 

@@ -15,6 +15,12 @@ use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
 use castrum_planner::lock::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::{check_replaceable, write_file};
+use castrum_project::pin::{Fetcher, PinError};
+use castrum_project::stack_features::require_kubernetes;
+use castrum_reconcile::reach;
 use castrum_software::kubernetes::connection;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::{Project, login_name};
@@ -30,14 +36,9 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::admin_cert::{expiry, issuing_keyring};
+use super::context::ClusterAccess as _;
 use super::environment::cache;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::{check_replaceable, write_file};
 use crate::notifier::{Notifier, fetch_events};
-use crate::pin::{Fetcher, PinError};
-use crate::project::context::Context;
-use crate::project::stack_features::require_kubernetes;
-use crate::reconcile::reach;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The file in `.castrum/` with the `HOST:PORT` at which the API was last reached.

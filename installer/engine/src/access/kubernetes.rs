@@ -12,6 +12,8 @@ use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_software::kubernetes::{Kubernetes, ReleaseId, connection};
 use castrum_software::simulated::SimulatedInstaller;
 use castrum_software::{Installer, helm};
@@ -21,12 +23,11 @@ use tokio::net::lookup_host;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 
+use super::context::ClusterAccess as _;
 use super::environment::cache;
 use super::kubeconfig::{Kubeconfig, KubeconfigOptions, issue_kubeconfig};
 use super::node::NodeAccess;
 use super::tunnel::LocalForward;
-use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
 
 /// The lifetime of the administrator's certificate in seconds. It exists only in memory.
 const CERTIFICATE_TTL: u32 = 6 * 3600;

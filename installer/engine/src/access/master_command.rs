@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::NodeName;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::stack_features::require_component;
+use castrum_reconcile::script::ScriptRunner;
 use castrum_state::text::clean;
 use castrum_transport::Session;
 use futures_util::StreamExt as _;
@@ -12,11 +16,7 @@ use itertools::Itertools;
 
 use super::kube_calls::KubeCall;
 use super::node::NodeAccess;
-use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::stack_features::require_component;
-use crate::script::ScriptRunner;
 
 /// One SSH session to each reachable master, for any number of commands.
 pub(crate) struct Masters<'a> {

@@ -9,12 +9,13 @@ use std::net::IpAddr;
 use castrum_model::names::{NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost, ObservedResource};
 use castrum_planner::lock::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::text::clean;
 use itertools::Itertools;
 
-use crate::error::Error;
+use super::context::ClusterAccess as _;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 type Hosts = BTreeMap<ResourcePath, ExistingMachine>;
 

@@ -9,17 +9,18 @@ use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_provider::{Clock, FailureClass, Provider};
+use castrum_reconcile::{endpoints, reach};
 use castrum_state::store::Project;
 use castrum_transport::{Session, command_line};
 use futures_util::TryFutureExt as _;
 use itertools::Itertools;
 
 use super::bastions::bastion_failure;
-use super::environment::real_fleet;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::Context;
-use crate::reconcile::{endpoints, reach};
+use super::context::ClusterAccess as _;
+use super::fleet::real_fleet;
 
 /// The machine of a node, with its provider.
 pub(crate) struct NodeMachine {

@@ -11,20 +11,21 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::{AppliedConfig, ClusterRecord, LockedComponent, Pins, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Forecast;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::pin::{changed_archives, pinned_bundles};
 use castrum_provider::Clock;
+use castrum_reconcile::fleet::Bastions;
+use castrum_reconcile::{Engine, Sites};
 use castrum_state::keyring::trust::Trust;
 use castrum_state::store::Project;
 
 use super::bastions::warn_about_bastions;
 use super::boot::unreachable_masters_hint;
-use super::environment::observer_fleet;
+use super::context::ClusterAccess as _;
+use super::fleet::observer_fleet;
 use super::state_copy::fetch_newer;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::fleet::Bastions;
 use crate::notifier::{Activity, Notifier};
-use crate::pin::{changed_archives, pinned_bundles};
-use crate::project::context::Context;
-use crate::reconcile::{Engine, Sites};
 
 /// The input of a plan: the desired cluster and a read-only observation of it.
 pub struct Preview {

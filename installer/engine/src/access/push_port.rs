@@ -4,6 +4,7 @@ use std::io::Read as _;
 
 use castrum_kube_api::images::{IMAGES_PATH, PUSH_PORT, REGISTRY_NAME, StoredImage};
 use castrum_model::names::Digest;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_state::text::clean;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::http::request::Builder;
@@ -14,7 +15,6 @@ use serde_json::Value;
 
 use super::image_archive::{Blob, ImageParts, Manifest};
 use super::user::UserAccess;
-use crate::error::{Error, ErrorClass, WithClass as _};
 
 /// The client holds one chunk in memory, because `kube` cannot stream a request.
 const CHUNK_BYTES: u64 = 16 << 20;

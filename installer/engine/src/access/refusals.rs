@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::{health, refusals};
 
+use super::deadline::within;
 use super::kubernetes::kubernetes;
 use super::moved_hosts::recorded_address;
 use super::preview::Preview;
-use super::within;
-use crate::error::Error;
-use crate::project::context::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -5,10 +5,9 @@ use castrum_model::names::{ResourceKind, SiteName};
 use castrum_model::resource::Capabilities;
 use castrum_model::settings::Settings;
 use castrum_planner::lock::{ClusterRecord, LockedSite};
+use castrum_project::error::Error;
+use castrum_reconcile::{Sites, identity_mismatch};
 use serde_json::Value;
-
-use crate::error::Error;
-use crate::reconcile::{Sites, identity_mismatch};
 
 /// Delays in milliseconds before each attempt to read a site's identity.
 const IDENTITY_DELAYS_MS: [u64; 5] = [0, 500, 1_500, 4_000, 8_000];

@@ -6,16 +6,16 @@ use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
 use castrum_planner::lock::{ImageKey, LockedImage};
 use castrum_planner::plan::{Action, EnsureStep, Forecast};
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::platform::UNPINNED_IMAGE;
 use castrum_provider::{Failure, Provider};
+use castrum_reconcile::Sites;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::bastions::bastion_failure;
 use super::preview::Preview;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::platform::UNPINNED_IMAGE;
-use crate::reconcile::Sites;
 
 /// The delays in milliseconds before a cloud is asked again after temporary errors.
 const RETRY_DELAYS_MS: [u64; 3] = [500, 1_500, 4_000];

@@ -11,18 +11,18 @@ use castrum_model::names::{ResourcePath, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_planner::desired::{host_firewall_rules, host_requirements, listening_ports};
 use castrum_planner::lock::{ClusterRecord, LockedSite, existing_machines, inventory, undeclared_hosts};
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::problems::invalid_reference;
+use castrum_project::providers::{self, BUILT_IN, OpenError, SIM};
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
+use castrum_reconcile::Sites;
+use castrum_reconcile::fleet::Bastions;
 use castrum_state::store::Project;
 
 use super::environment::Environment;
 use super::site_identity::{refuse_changed_network, verify_identity};
-use crate::error::{Error, ErrorClass};
-use crate::fleet::Bastions;
-use crate::project::problems::invalid_reference;
-use crate::project::providers::{self, BUILT_IN, OpenError, SIM};
-use crate::reconcile::Sites;
 
 /// The inputs that providers are opened with.
 pub(super) struct SiteOpener<'a> {

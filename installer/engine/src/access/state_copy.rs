@@ -2,10 +2,9 @@
 
 use castrum_model::wire::StateCopy;
 use castrum_planner::lock::{ClusterRecord, ClusterState};
+use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::Fleet;
 use castrum_state::store::Project;
-
-use crate::error::{Error, ErrorClass};
 
 /// Asks the reachable masters for a copy that has changes which the project's state lacks.
 pub(super) async fn fetch_newer(project: &Project, fleet: &dyn Fleet) -> Result<Option<StateCopy>, Error> {

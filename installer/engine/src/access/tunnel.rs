@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use castrum_model::names::NodeName;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_transport::{Session, SshError};
 use futures_util::future::select_ok;
 use tokio::io::copy_bidirectional;
@@ -11,7 +12,6 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::node::NodeAccess;
-use crate::error::{Error, ErrorClass, WithClass as _};
 
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -9,12 +9,13 @@ use castrum_config::stack::{minor_of, next_version, release_of};
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
 use castrum_planner::lock::{LockedComponent, Pins};
+use castrum_project::error::Error;
+use castrum_project::pin::unpinned;
+use castrum_project::platform::PlatformSpec;
 use futures_util::future::try_join_all;
 
-use crate::error::Error;
-use crate::pin::unpinned;
-use crate::project::platform::PlatformSpec;
 use servers::ReleaseServers;
+
 pub(crate) use servers::packaged_version_hint;
 
 /// Returns `version`, or upstream's newest patch release if `version` has no patch number.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use castrum_project::error::{Error, ErrorClass};
 use castrum_software::kubernetes::connection;
 use castrum_software::kubernetes::ext::ClientExt as _;
 use castrum_software::kubernetes::scope::Scope;
@@ -12,8 +13,6 @@ use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use kube::api::PostParams;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError, NamedContext};
 use kube::{Client, Config};
-
-use crate::error::{Error, ErrorClass};
 
 const NEW_KUBECONFIG_HINT: &str =
     "an administrator writes a kubeconfig with `castrum kubeconfig --user NAME`";

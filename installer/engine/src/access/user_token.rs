@@ -3,17 +3,18 @@
 //! Each user has a `ServiceAccount`. A token names its UID, so deleting the account revokes the token permanently.
 
 use castrum_config::stack::KubernetesStack;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::stack_features::require_kubernetes;
 use castrum_software::kubernetes::ext::{ClientExt as _, optional};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use kube::api::PostParams;
 use zeroize::Zeroizing;
 
+use super::context::ClusterAccess as _;
 use super::kubeconfig::{Kubeconfig, KubeconfigOptions, KubeconfigText, issue_kubeconfig};
 use super::kubernetes::kubernetes;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::Context;
-use crate::project::stack_features::require_kubernetes;
 
 /// The lifetime of the administrator's certificate with which the API's address is found, in seconds.
 const PROBE_TTL: u32 = 600;

@@ -10,20 +10,21 @@ use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
 use castrum_model::volumes::{ClaimName, LocalVolume, StorageReport};
 use castrum_planner::volume_moves::PlannedMove;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::platform::PlatformSpec;
+use castrum_reconcile::cancel::Cancel;
 use castrum_software::kubernetes::ext::{ApiExt as _, ClientExt as _};
 use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::{Instant, sleep};
 
+use super::context::ClusterAccess as _;
 use super::environment::Environment;
 use super::kubernetes::kubernetes;
 use super::master_command::call_any_master;
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The least time that pods get to stop, even if `timeouts.drain` is shorter.

@@ -6,10 +6,9 @@ use castrum_backup::{Listing, now};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
 use castrum_model::units::bytes;
 use castrum_model::volumes::ClaimName;
+use castrum_project::error::Error;
 use castrum_state::text::clean;
 use itertools::Itertools;
-
-use crate::error::Error;
 
 const HOUR_MILLIS: u64 = 3_600_000;
 const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;

@@ -11,18 +11,18 @@ use castrum_planner::backup::{healthy_masters, running_version, script};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Pins;
 use castrum_planner::observed::Observed;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_reconcile::fleet::RealFleet;
+use castrum_reconcile::reach;
+use castrum_reconcile::script::{ScriptError, ScriptRunner};
 use castrum_state::text::chain;
 use castrum_transport::Stdin;
 use tokio::sync::mpsc;
 
-use crate::access::environment::real_fleet;
+use crate::access::fleet::real_fleet;
 use crate::access::preview::{Preview, preview};
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::fleet::RealFleet;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::reconcile::reach;
-use crate::script::{ScriptError, ScriptRunner};
 
 /// The observed masters of a cluster.
 pub(crate) struct Snapshotter<'a> {

@@ -5,13 +5,15 @@
 //! ```
 
 use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::backups;
 
-use super::{declares_controller, default_store, refuse_during_restore};
+use super::preconditions::{declares_controller, refuse_during_restore};
+use super::store::default_store;
+use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// Gives a project without a state the bucket's epoch. A new cluster gets the next one if a former cluster with its ID
 /// has used the bucket, because those masters may return.

@@ -8,6 +8,8 @@ use castrum_kube_api::backups::{
     Attachment, BackupJob, JobResult, JobSpec, JobStage, JobStatus, JobStore, JobTask, Outcome,
 };
 use castrum_model::names::NodeName;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_reconcile::cancel::Cancel;
 use castrum_software::kubernetes::backups::{self, Leader};
 use castrum_state::store::random_bytes;
 use castrum_state::text::clean;
@@ -16,13 +18,11 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::BackupRunner;
+use super::runner::BackupRunner;
 use crate::access::kube_calls::pipe_backup_command;
 use crate::access::kubernetes::kubernetes;
 use crate::access::node::node_session;
 use crate::access::volumes::stop_seconds;
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass, WithClass as _};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -4,12 +4,13 @@ use castrum_backup::recovery::{self, RecoveryFile};
 use castrum_backup::storage::{self, Storage};
 use castrum_backup::{Keys, Store};
 use castrum_model::names::ClusterId;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::keyring::{BackupKeysFile, KeyringFile, Unlock, storage_of};
 
-use crate::access::backup_store::{BackupSource, default_storage, own_keys, path_in};
-use crate::error::Error;
+use super::store::{BackupSource, default_storage, own_keys, path_in};
+use crate::access::context::ClusterAccess as _;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 /// Fails unless the bucket of the `backup` section works, and the keyring can read the cluster's backups in it.
 /// A dry run only reads.

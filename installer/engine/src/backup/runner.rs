@@ -7,20 +7,22 @@ use std::sync::Arc;
 use castrum_backup::Store;
 use castrum_kube_api::backups::{BackupJob, JobResult, JobStage, JobTask, Outcome, RestoreItem};
 use castrum_model::backup::{Backup, BackupReason, Verification};
+use castrum_model::names::ComponentName;
+use castrum_model::volumes::ClaimName;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_software::kubernetes::backups;
 use castrum_state::text::clean;
 use itertools::Itertools;
 
 use super::components::Snapshotter;
-use super::recovery::write_recovery_files;
-use super::{
-    Selection, backs_up_volumes, components_with_backups, refuse_during_restore, require_volume_backups,
+use super::preconditions::{
+    backs_up_volumes, components_with_backups, refuse_during_restore, require_volume_backups,
 };
-use crate::access::backup_store::{BackupSource, OpenStore, own_store};
+use super::recovery::write_recovery_files;
+use super::store::{BackupSource, OpenStore, own_store};
 use crate::access::kubernetes::kubernetes;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 /// Works with one store on behalf of one command.
 pub(crate) struct BackupRunner<'a> {
@@ -294,4 +296,12 @@ fn job_failures(job: &BackupJob) -> Vec<Error> {
         )));
     }
     failures
+}
+
+/// The data to back up.
+pub(crate) enum Selection {
+    All,
+    Components,
+    Claims(Vec<ClaimName>),
+    Named { components: Vec<ComponentName>, claims: Vec<ClaimName> },
 }

@@ -8,14 +8,14 @@ use castrum_model::names::ReleaseName;
 use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::software::{ReleaseAction, SoftwarePlan};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::software_validation::generated_names;
 use castrum_state::keyring::{AdministratorKey, Administrators, KeyringFile, PersonalKeys};
 use itertools::Itertools as _;
 
 use super::report::PlanReport;
 use crate::access::preview::Preview;
-use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
-use crate::project::software_validation::generated_names;
 use crate::software::Software;
 
 /// The things that a removed administrator keeps after a rotation, each with the next step.

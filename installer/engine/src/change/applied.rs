@@ -3,13 +3,13 @@
 use castrum_config::watch::WatchPolicy;
 use castrum_model::names::Digest;
 use castrum_planner::lock::{ClusterRecord, LastApply, Pins, SoftwarePins, StateChange};
+use castrum_project::applied_inputs::{AppliedInputs, CASTRUM_VERSION};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::store::Project;
 
 use super::infrastructure::{WATCH_SECTION, policy_values};
 use super::report::PlanReport;
-use crate::error::Error;
-use crate::project::applied_inputs::{AppliedInputs, CASTRUM_VERSION};
-use crate::project::context::Context;
 use crate::software::Software;
 
 /// Stores the inputs of the run, and marks in `record` the layers that it changes. A layer that it only repairs is not

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use castrum_model::names::ResourcePath;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_project::error::Error;
 
 use super::check::CheckedPlan;
 use super::frontend::{Confirmation, Frontend, Report};
 use super::prepare::Plan;
 use super::report::PlanReport;
 use super::safeguards::irreversible_differences;
-use crate::error::Error;
 use crate::text::difference_sentence;
 
 /// Proof that a change was shown and approved. Only this module creates one, and no run starts without one.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourceKind, SiteName};
 use castrum_planner::plan::{Action, EnsureStep, Forecast};
+use castrum_reconcile::Sites;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::access::site_preflight::is_cloud;
 use crate::notifier::Notifier;
-use crate::reconcile::Sites;
 
 /// Identical items that a cloud charges for.
 #[derive(Debug, Clone, Serialize, JsonSchema)]

@@ -3,13 +3,13 @@
 use castrum_model::names::ResourceKind;
 use castrum_planner::lock::StateChange;
 use castrum_planner::plan::{Action, EnsureStep};
+use castrum_project::error::{Error, ErrorClass};
 
 use super::intent::Goal;
 use super::prepare::Plan;
 use super::safeguards::refuse_without_keyring;
 use super::saved_plan::plan_digest;
 use crate::access::site_preflight::{NewImages, preflight};
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 
 /// A plan that has passed every safety check.

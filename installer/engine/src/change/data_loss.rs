@@ -11,7 +11,10 @@ use castrum_planner::data_loss::{
 };
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::plan::{Action, Forecast};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_provider::{Failure, FailureClass};
+use castrum_reconcile::{DeletionMoment, DeletionRequest};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::report::PlanReport;
@@ -19,9 +22,6 @@ use super::volume_moves::Removals;
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use crate::access::volumes::can_move_volumes;
-use crate::error::Error;
-use crate::project::context::Context;
-use crate::reconcile::{DeletionMoment, DeletionRequest};
 
 /// `None` if the volumes cannot be listed.
 pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Option<Vec<ObservedVolume>> {

@@ -8,17 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
 use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::pin::changed_archives;
+use castrum_project::platform::PlatformSpec;
 use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
 use castrum_state::store::Project;
 use castrum_state::text::clean;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::every_api_server;
 use crate::access::upstream;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::pin::changed_archives;
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
 
 fn minor(version: &str) -> Option<(u64, u64)> {
     release_of(version).as_ref().map(minor_of)

@@ -9,7 +9,11 @@ use castrum_model::names::NodeName;
 use castrum_model::volumes::StorageReport;
 use castrum_planner::data_loss::{Data, ObservedVolume, lost_with_resources};
 use castrum_planner::volume_moves::{Departures, PlannedMove, plan_moves};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::{Failure, FailureClass};
+use castrum_reconcile::EvacuationRequest;
+use castrum_reconcile::cancel::Cancel;
 use castrum_state::text::clean;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep};
@@ -18,10 +22,6 @@ use super::data_loss::observe_volumes;
 use super::report::PlanReport;
 use super::volume_moves::Removals;
 use crate::access::volumes::{Mover, inspect_volumes, list_moves};
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
-use crate::reconcile::EvacuationRequest;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -10,14 +10,14 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::recover::Finding;
 use castrum_planner::volume_moves::PlannedMove;
+use castrum_project::error::Error;
 use castrum_provider::BootDevice;
+use castrum_reconcile::cancel::Cancel;
 use castrum_state::keyring::Unlock;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::report::PlanReport;
-use crate::cancel::Cancel;
-use crate::error::Error;
 use crate::notifier::Notifier;
 
 /// A user interface, such as the terminal. Operations perform no other user I/O.

@@ -13,7 +13,7 @@ use castrum_planner::diff::{FieldChange, Fields, ObjectAction, ObjectChange, com
 use castrum_planner::observed::Observed;
 use serde_json::json;
 
-use super::backups::bucket::{SECTION, section_values};
+use crate::backup::section::{SECTION, section_values};
 
 pub(super) const WATCH_SECTION: &str = "watch";
 

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use castrum_model::names::NodeName;
 use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_project::blueprint_edit::BlueprintEdit;
 
 use super::saved_plan::SavedPlan;
 use crate::offline_bundle::OfflineBundle;
-use crate::project::blueprint_edit::BlueprintEdit;
 
 #[derive(Clone, Default)]
 pub struct ApplyOptions {

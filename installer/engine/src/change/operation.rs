@@ -9,7 +9,12 @@ use castrum_model::status::Phase;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{FailureArea, FailureReason, PlanFailure, Progress, Subject};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::files::cannot_write;
 use castrum_provider::{Clock, Fleet};
+use castrum_reconcile::cancel::Cancel;
+use castrum_reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject, copy_state_to_masters};
 use castrum_state::events::{Events, Listener, Recorder};
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use castrum_state::store::{
@@ -20,12 +25,7 @@ use castrum_state::store::{
 use super::approve::Approval;
 use super::frontend::Frontend;
 use crate::access::state_copy::stale_state;
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass};
-use crate::files::cannot_write;
 use crate::notifier::Activity;
-use crate::project::context::Context;
-use crate::reconcile::{Engine, Noop, Outcome, ProjectPort, Sites, TrustedProject, copy_state_to_masters};
 
 /// The verb of a pass of `watch`.
 pub(crate) const WATCH: &str = "watch";

@@ -7,13 +7,14 @@ use castrum_model::names::NodeName;
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
+use castrum_project::error::Error;
+use castrum_reconcile::Sites;
 use castrum_software::kubernetes::out_of_service::taint_unless_ready;
 
 use super::operation::Operation;
+use crate::access::context::ClusterAccess as _;
+use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
-use crate::access::within;
-use crate::error::Error;
-use crate::reconcile::Sites;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -2,11 +2,11 @@
 
 use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_model::status::Phase;
+use castrum_project::error::Error;
 use castrum_provider::PowerState;
 
 use super::frontend::Frontend;
 use crate::access::preview::Preview;
-use crate::error::Error;
 
 /// A quorum store that has too few healthy members without a node.
 struct Shortfall<'a> {

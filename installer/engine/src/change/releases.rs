@@ -9,6 +9,9 @@ use castrum_planner::data_loss::{Data, DataLossPlan};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_planner::software::{ReleaseAction, ReleaseChange};
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::files::cannot_write;
+use castrum_reconcile::Engine;
 use castrum_software::chart::recipes_of;
 use castrum_software::{Deployment, Installer};
 use castrum_state::store::Project;
@@ -18,14 +21,11 @@ use futures_util::stream::FuturesUnordered;
 use itertools::Itertools;
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::backups::take::back_up_before_upgrade;
 use super::operation::Operation;
 use super::report::PlanReport;
 use super::safeguards::refuse_conflicts;
 use crate::access::kubernetes::{installer, release_infos};
-use crate::error::{Error, ErrorClass};
-use crate::files::cannot_write;
-use crate::reconcile::Engine;
+use crate::backup::stages::take::back_up_before_upgrade;
 use crate::software::{MAX_PARALLEL, Software, plan_deployments, redact, registry, skip_unapproved};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,16 +14,17 @@ use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
 use castrum_planner::software::SoftwarePlan;
 use castrum_planner::volume_moves::PlannedMove;
+use castrum_project::error::Error;
+use castrum_project::platform::PlatformSpec;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::billing::BilledItem;
 use super::infrastructure::{WATCH_SECTION, changed_addresses, changed_policy, changed_values};
-use super::revision::BaseRevision;
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
-use crate::error::Error;
 use crate::notifier::{Notifier, note_if_slow};
-use crate::project::platform::PlatformSpec;
 
 /// A forecast that takes longer gets [`SLOW_FORECAST_NOTE`].
 const SLOW_FORECAST: Duration = Duration::from_secs(5);
@@ -164,4 +165,16 @@ impl Preview {
             deployed_versions: DeployedVersions::default(),
         }
     }
+}
+
+/// The Git revision that a plan has taken for the cluster.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct BaseRevision {
+    /// As the command named it.
+    pub revision: String,
+    pub commit: String,
+    /// If not, the plan creates a new cluster.
+    pub has_blueprint: bool,
+    /// The subjects that only a plan against the cluster can check.
+    pub unchecked: Vec<String>,
 }

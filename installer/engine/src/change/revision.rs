@@ -17,42 +17,29 @@ use castrum_planner::forecast::{ForecastOutcome, forecast_outcome};
 use castrum_planner::lock::{ClusterRecord, StateChange, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Progress;
+use castrum_project::checkout::{Checkout, Repository};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::cannot_write;
+use castrum_project::pin::changed_archives;
+use castrum_project::version_notes::ClusterAge;
+use castrum_reconcile::Engine;
 use castrum_state::keyring::Administrators;
 use castrum_state::store::Project;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::administrators::{self, AdministratorChange};
 use super::emulation::{review_minor_upgrade, select_emulation};
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
 use super::prepare::{masters_access, new_terms, newly_closed_ports};
-use super::report::PlanReport;
+use super::report::{BaseRevision, PlanReport};
 use super::safeguards::refuse_fixed_settings;
+use crate::access::context::ClusterAccess as _;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::cannot_write;
-use crate::pin::changed_archives;
-use crate::project::checkout::{Checkout, Repository};
-use crate::project::context::Context;
-use crate::project::version_notes::ClusterAge;
-use crate::reconcile::Engine;
 use crate::software::Software;
 use crate::software::offline::{AssumedReleases, plan_without_cluster};
-
-/// The Git revision that a plan has taken for the cluster.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct BaseRevision {
-    /// As the command named it.
-    pub revision: String,
-    pub commit: String,
-    /// If not, the plan creates a new cluster.
-    pub has_blueprint: bool,
-    /// The subjects that only a plan against the cluster can check.
-    pub unchecked: Vec<String>,
-}
 
 /// Computes what `apply` would do with the blueprint at `path` if `revision` were applied and healthy. Reads no secret and
 /// no state, contacts no site, and writes nothing to the project. An unsafe plan is returned too.

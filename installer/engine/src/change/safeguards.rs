@@ -14,15 +14,15 @@ use castrum_planner::lock::{ClusterRecord, declared_hosts};
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::safety::DisruptionReport;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::problems::refuse_problems;
 use castrum_state::keyring::storage_of;
 use castrum_state::store::{Project, ProjectError};
 
 use crate::access::preview::Preview;
 use crate::access::state_copy::{stale_state, state_of_running_cluster};
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::problems::refuse_problems;
 use crate::text::{difference_sentence, violation_sentence};
 
 const IMAGE: &str = "image";

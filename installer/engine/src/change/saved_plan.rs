@@ -9,12 +9,12 @@ use castrum_config::document::Document;
 use castrum_model::names::Digest;
 use castrum_planner::claim_backups::ClaimPlan;
 use castrum_planner::volume_moves::PlannedMove;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::{check_replaceable, read_blueprint, write_file};
 use castrum_state::store::{Project, is_stream};
 use serde::{Deserialize, Serialize};
 
 use super::report::PlanReport;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::{check_replaceable, read_blueprint, write_file};
 
 const KIND: &str = "castrum-plan";
 

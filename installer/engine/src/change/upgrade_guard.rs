@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::lock::Attribute;
 use castrum_planner::plan::FailureArea;
+use castrum_project::error::{Error, ErrorClass};
 
 use super::checked_plan;
 use super::emulation::before_upgrade;
@@ -14,7 +15,6 @@ use super::intent::{Goal, Intent};
 use super::operation::Operation;
 use super::prepare::Plan;
 use crate::access::health::observe_api;
-use crate::error::{Error, ErrorClass};
 
 pub(super) struct UpgradeGuard {
     previous_version: String,

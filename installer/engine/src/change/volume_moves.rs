@@ -10,10 +10,10 @@ use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast};
 use castrum_planner::volume_moves::{Departures, MovePlan, plan_moves};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 
 use crate::access::volumes::{inspect_volumes, misplaced};
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// The machines and data disks that a run deletes.
 pub(super) struct Removals<'a> {

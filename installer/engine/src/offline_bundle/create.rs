@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use castrum_artifacts::{atomic, conda_program, digest_of};
 use castrum_image::ImageCache;
 use castrum_model::names::Digest;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::{cannot_write, check_replaceable};
 use castrum_software::sources::Location;
 use castrum_software::{helm, kustomize};
 use russh::keys::{Algorithm, PrivateKey, decode_secret_key};
@@ -18,11 +21,9 @@ use super::{
     BundleInfo, CASTRUM_VERSION, check_signer, has_kustomization, images, node_image_recipe,
     sites_without_image,
 };
+use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{cache, pin_artifacts};
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::{cannot_write, check_replaceable};
 use crate::notifier::{Notifier, fetch_events};
-use crate::project::context::Context;
 use crate::software::Software;
 
 const PASSPHRASE_ENV: &str = "CASTRUM_BUNDLE_KEY_PASSPHRASE";

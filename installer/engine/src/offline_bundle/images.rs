@@ -9,6 +9,11 @@ use castrum_artifacts::{OperatorPlatform, Tool, conda_program};
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Digest;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::cannot_write;
+use castrum_project::platform::PlatformSpec;
+use castrum_project::stack_features::require_kubernetes;
+use castrum_project::values_files;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
 use castrum_software::secrets::KnownSecrets;
@@ -17,11 +22,6 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 
 use crate::access::environment::cache;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::cannot_write;
-use crate::project::platform::PlatformSpec;
-use crate::project::stack_features::require_kubernetes;
-use crate::project::values_files;
 use crate::software::Software;
 
 const DOCKER_HUB: &str = "docker.io";

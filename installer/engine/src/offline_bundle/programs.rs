@@ -8,15 +8,15 @@ use std::sync::Arc;
 use castrum_artifacts::{ArtifactSpec, Cache};
 use castrum_model::names::ComponentName;
 use castrum_planner::lock::Pins;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::pin::{Fetcher, PinError, pin_agent, pin_programs};
 use castrum_software::{helm, kustomize};
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Events;
 use castrum_state::text::clean;
 
 use super::BundleIndex;
-use crate::error::Error;
-use crate::pin::{Fetcher, PinError, pin_agent, pin_programs};
-use crate::project::context::Context;
 
 /// Replaces the node agent and the components with a `program` source by those next to `castrum`. Needs no network.
 pub(super) async fn use_installed(

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
 use castrum_kube_api::images::REGISTRY_NAME;
-pub use castrum_kube_api::images::StoredImage;
 use castrum_model::os::Architecture;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::inventory::image_users;
 use castrum_software::kubernetes::scope::Scope;
 use castrum_software::recipe::split_image;
@@ -17,9 +18,9 @@ use crate::access::push_port::PushPort;
 use crate::access::user::UserAccess;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
-use crate::error::Error;
-use crate::project::context::Context;
 use crate::software::registry::{PushedImage, Registry, push_history};
+
+pub use castrum_kube_api::images::StoredImage;
 
 const ARCHIVE_HINT: &str = "create an archive with `docker save --output FILE IMAGE`";
 

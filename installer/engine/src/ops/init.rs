@@ -14,16 +14,16 @@ use castrum_download::debian_mirror;
 use castrum_model::names::{ClusterName, Role};
 use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
 use castrum_model::resource::ExistingMachine;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::providers::ssh_options;
 use castrum_provider_ssh::{SshOptions, SurveyedHost};
 use castrum_transport::{Auth, RouteRequest, parse_destination};
 use itertools::Itertools;
 
 use crate::access::preview::preview;
 use crate::access::site_preflight::preflight;
-use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::providers::ssh_options;
 
 /// The networks in which a container range is placed if its default is in use (RFC 1918 and RFC 6598).
 const SPARE_NETWORKS: [&str; 3] = ["10.192.0.0/10", "172.16.0.0/12", "100.64.0.0/10"];

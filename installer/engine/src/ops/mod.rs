@@ -1,10 +1,9 @@
 //! The operations that a user interface offers: plan, apply, destroy, upgrade, backup and so on.
 //!
-//! A caller loads a [`Context`], builds the Tokio runtime with [`runtime_for_blueprint`], and calls one
+//! A caller loads a `Context`, builds the Tokio runtime with [`runtime_for_blueprint`], and calls one
 //! function. It locks the cluster, runs safety checks, asks the [`Frontend`] for approval, updates the lock
-//! file and drives the reconcile loop. It returns a typed result or an [`Error`], and never prints.
+//! file and drives the reconcile loop. It returns a typed result or an `Error`, and never prints.
 
-mod backup;
 mod cluster;
 mod image;
 mod init;
@@ -15,11 +14,11 @@ mod package;
 mod provider_check;
 mod volume;
 
-pub use backup::BackupList;
-pub use backup::create::{BackupOptions, take_backups};
-pub use backup::delete::{cancel_backup_jobs, delete_backups};
-pub use backup::inspect::{list_backups, verify_backups};
-pub use backup::restore::{RestoreOptions, RestoreSelection, Restored, recover_etcd, restore};
+pub use crate::backup::ops::create::{BackupOptions, take_backups};
+pub use crate::backup::ops::delete::{cancel_backup_jobs, delete_backups};
+pub use crate::backup::ops::inspect::{list_backups, verify_backups};
+pub use crate::backup::ops::list::BackupList;
+pub use crate::backup::ops::restore::{RestoreOptions, RestoreSelection, Restored, recover_etcd, restore};
 pub use cluster::apply::{apply, plan};
 pub use cluster::destroy::destroy;
 pub use cluster::os_update::{cancel_os_update, update_os};
@@ -27,7 +26,7 @@ pub use cluster::state::{forget, unlock};
 pub use cluster::upgrade::{
     PinChanges, UpgradeTarget, awaits_commit, check_upgrade, commit_upgrade, rollback, upgrade,
 };
-pub use cluster::watch::{Watch, WatchAlert, WatchPass, send_alerts};
+pub use cluster::watch::{Watch, WatchPass, send_alerts};
 pub use image::{
     ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, delete_image_as_user, list_images,
     list_images_as_user, push_image, push_image_as_user,
@@ -61,7 +60,7 @@ pub use volume::{MoveInfo, VolumeInfo, cancel_move, list_volumes, move_volume, r
 
 // The types and the simple operations of the lower layers.
 pub use crate::access::admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};
-pub use crate::access::backup_store::BackupSource;
+pub use crate::access::context::desired_cluster;
 pub use crate::access::diagnose::diagnose_nodes;
 pub use crate::access::environment::{runtime_for_blueprint, runtime_for_loaded, runtime_for_provider};
 pub use crate::access::kubeconfig::{
@@ -73,8 +72,9 @@ pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
 pub use crate::access::user::{KubeconfigChoice, UserAccess};
 pub use crate::access::user_token::issue_user_kubeconfig;
-pub use crate::change::backups::bucket::check_bucket_access;
-pub use crate::change::backups::health::BackupHealth;
+pub use crate::backup::health::BackupHealth;
+pub use crate::backup::stages::bucket::check_bucket_access;
+pub use crate::backup::store::BackupSource;
 pub use crate::change::billing::BilledItem;
 pub use crate::change::execute::ApplyResult;
 pub use crate::change::frontend::{
@@ -82,20 +82,11 @@ pub use crate::change::frontend::{
 };
 pub use crate::change::intent::ApplyOptions;
 pub use crate::change::operation::RunResult;
-pub use crate::change::report::PlanReport;
-pub use crate::change::revision::{BaseRevision, plan_against_revision};
+pub use crate::change::report::{BaseRevision, PlanReport};
+pub use crate::change::revision::plan_against_revision;
 pub use crate::change::safeguards::warn_about_state;
 pub use crate::change::saved_plan::SavedPlan;
-pub use crate::error::{Error, ErrorClass};
-pub use crate::files::{check_replaceable, read_blueprint, write_blueprint, write_file};
 pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
-pub use crate::project::applied_inputs::StateLocation;
-pub use crate::project::blueprint_edit::BlueprintEdit;
-pub use crate::project::context::{ChartRepositories, Context};
-pub use crate::project::platform::PlatformSpec;
-pub use crate::project::providers::{check_provider_name, close_ssh_connections};
-pub use crate::project::variables::{read_variables, reread_variables};
-pub use crate::project::version_notes::{ClusterAge, support_notes};
 pub use crate::software::registry::PushedImage;
 pub use castrum_planner::health::Diagnosis;

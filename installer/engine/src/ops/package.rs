@@ -12,19 +12,19 @@ use castrum_config::software::{CATALOG, ChartRef};
 use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
 use castrum_planner::software::ReleaseInfo;
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::context::{ChartRepositories, Context};
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::settings_schema::Schema;
+use castrum_project::software_validation::generated_names;
+use castrum_project::values_files;
 use castrum_software::chart::{Chart, set_value, value_at};
 use itertools::Itertools;
 use serde_json::{Map, Value, json};
 
 use crate::access::kubernetes::{has_software, installer, release_infos, resolve_urls};
 use crate::access::preview::preview;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::{ChartRepositories, Context};
-use crate::project::settings_schema::Schema;
-use crate::project::software_validation::generated_names;
-use crate::project::values_files;
 use crate::software::Software;
 
 pub use describe::{PackageDetails, PackageValue, describe_package};

@@ -13,6 +13,10 @@ use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::resource::{Capabilities, ExistingMachine};
 use castrum_model::settings::suggestion;
 use castrum_planner::lock::declared_hosts;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::providers::{self, BUILT_IN, OpenError};
+use castrum_project::validation::check_arguments;
 use castrum_provider::conformance::{
     Check, CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig,
 };
@@ -27,13 +31,10 @@ use futures_util::future::join_all;
 use itertools::Itertools;
 use serde_json::Value;
 
+use crate::access::context::ClusterAccess as _;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::unless_forced;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::Context;
-use crate::project::providers::{self, BUILT_IN, OpenError};
-use crate::project::validation::check_arguments;
 
 /// The names of the nodes that the checks use if the site lists no hosts.
 const NODES: [&str; 2] = ["check-1", "check-2"];

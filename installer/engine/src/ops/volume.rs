@@ -7,6 +7,8 @@ use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
 use castrum_model::volumes::{LocalVolume, StorageReport, VolumeGroup};
 use castrum_planner::volume_moves::{PlannedMove, choose_target};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
 use schemars::JsonSchema;
@@ -19,8 +21,6 @@ use crate::access::volumes::{
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::operation::{Operation, unless_forced};
-use crate::error::Error;
-use crate::project::context::Context;
 
 #[derive(Serialize, JsonSchema)]
 pub struct VolumeInfo {

@@ -11,12 +11,11 @@ use castrum_model::os::Architecture;
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{LockedComponent, LockedContainerImage};
 use castrum_planner::plan::{StepId, StepReason};
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::pin::{Fetcher, pin_bundle};
 use castrum_software::recipe::{ImagePins, ImageRecipe, REGISTRY, repository_and_tag};
 use castrum_state::events::Events;
 use itertools::Itertools;
-
-use crate::error::{Error, ErrorClass};
-use crate::pin::{Fetcher, pin_bundle};
 
 /// Resolves and builds images in the local cache.
 pub struct ImageBuilder<'a> {

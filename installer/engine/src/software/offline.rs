@@ -7,6 +7,8 @@ use castrum_config::software::SecretSource;
 use castrum_model::names::ReleaseName;
 use castrum_planner::lock::Pins;
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
+use castrum_project::error::Error;
+use castrum_project::platform::PlatformSpec;
 use castrum_software::kubernetes::offline::Rendering;
 use castrum_software::secrets::PLACEHOLDER;
 use castrum_software::{Deployment, ErrorKind, Review, helm};
@@ -14,8 +16,6 @@ use futures_util::{StreamExt as _, stream};
 
 use super::{MAX_PARALLEL, add_deleted_volumes, add_render_failure, add_review, plan_deployments, redact};
 use crate::access::environment::Environment;
-use crate::error::Error;
-use crate::project::platform::PlatformSpec;
 
 /// The releases that count as deployed.
 #[derive(Default)]

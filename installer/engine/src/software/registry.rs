@@ -8,6 +8,9 @@ use castrum_kube_api::images::StoredImage;
 use castrum_model::names::{Digest, NodeName};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{StepId, StepReason};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::stack_features::require_component;
 use castrum_software::recipe::{repository_and_tag, split_image};
 use castrum_state::events::Events;
 use futures_util::future::LocalBoxFuture;
@@ -20,10 +23,7 @@ use super::images::{ImageBuilder, distinct};
 use crate::access::environment::cache;
 use crate::access::kube_calls::{DeleteImage, ListImages, MissingImages, PushImage};
 use crate::access::master_command::Masters;
-use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::stack_features::require_component;
 
 /// A file with an OCI archive. It may be temporary, and is kept until it is dropped.
 pub(crate) type ArchiveFile = Box<dyn AsRef<Path>>;

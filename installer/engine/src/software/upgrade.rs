@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::ReleaseName;
 use castrum_planner::lock::{Pins, SoftwarePins};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::chart::recipes_of;
 use castrum_software::recipe::ImageRecipe;
 use castrum_state::events::Events;
 
 use super::Software;
 use super::images::{ImageBuilder, for_cluster};
-use crate::error::Error;
-use crate::project::context::Context;
+use crate::access::context::ClusterAccess as _;
 
 /// Pins the newest charts and image packages of the `chosen` releases, or of all if it is empty. Keeps the replaced
 /// pins for a rollback.

@@ -1,6 +1,6 @@
 //! Reads the input of the autoscaler, and records its decisions as events.
 
-use castrum_autoscaler::{Objects, is_unschedulable, trim_daemon_set, trim_pod};
+use castrum_watch::autoscaler::{Objects, is_unschedulable, trim_daemon_set, trim_pod};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::Client;
 use kube::api::ListParams;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use castrum_config::stack::ChangeClass;
-use castrum_engine::pin::pin_newest_images;
 use castrum_model::names::ResourceKind;
 use castrum_planner::change::{MachineDiff, update_replacement_marks};
 use castrum_planner::lock::machine_configs;
 use castrum_planner::plan::Progress;
+use castrum_project::pin::pin_newest_images;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::moto::MotoCluster;
 use serde_json::json;

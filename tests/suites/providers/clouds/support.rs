@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_config::blueprint::Group;
-use castrum_engine::reconcile::Outcome;
 use castrum_model::names::Role;
 use castrum_model::network::{Port, Protocol};
 use castrum_model::resource::Disk;
 use castrum_model::settings::Settings;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::Progress;
+use castrum_reconcile::Outcome;
 use castrum_tests::cloud::{Account, Call, Cloud, CloudCluster};
 use castrum_tests::cluster::{Cluster, site};
 use castrum_tests::stack::stack;

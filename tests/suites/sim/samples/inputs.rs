@@ -6,7 +6,8 @@ use std::process::Command;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
-use castrum_engine::ops::{Context, StateLocation};
+use castrum_project::applied_inputs::StateLocation;
+use castrum_project::context::Context;
 use castrum_state::store::Project;
 use castrum_tests::cloud::castrum;
 use serde_json::{Value, json};

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    Activity, Confirmation, Error, Frontend, Notifier, Report, Watch, WatchAlert, WatchPass,
-};
+use castrum_engine::ops::{Activity, Confirmation, Frontend, Notifier, Report, Watch, WatchPass};
 use castrum_model::names::NodeName;
+use castrum_project::error::Error;
 use castrum_provider_sim::{World, runtime};
+use castrum_reconcile::cancel::Cancel;
 use castrum_state::events::Listener;
+use castrum_watch::alert::WatchAlert;
 use serde_json::{Value, json};
 
 use super::project::{Approver, Pod, Project};

@@ -6,12 +6,13 @@ use std::process::Command;
 use std::sync::Arc;
 
 use castrum_config::document::VariableInputs;
-use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    self, ApplyOptions, Confirmation, Context, Error, Frontend, Notifier, Report, StateLocation,
-};
+use castrum_engine::ops::{self, ApplyOptions, Confirmation, Frontend, Notifier, Report};
 use castrum_model::names::{NodeName, Timestamp};
+use castrum_project::applied_inputs::StateLocation;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_provider_sim::{Sim, World, runtime};
+use castrum_reconcile::cancel::Cancel;
 use serde_json::{Value, json};
 
 pub const MINUTE_MS: u64 = 60_000;

@@ -11,11 +11,11 @@ use castrum_config::url::is_download_url;
 use castrum_model::names::Digest;
 use castrum_model::package::LockedPackage;
 use castrum_planner::lock::Pins;
+use castrum_project::error::Error;
+use castrum_project::pin::PinError;
+use castrum_project::platform::PlatformSpec;
 
 use crate::access::environment::{Environment, cache};
-use crate::error::Error;
-use crate::pin::PinError;
-use crate::project::platform::PlatformSpec;
 
 pub(super) struct ReleaseServers<'a> {
     platform: PlatformSpec<'a>,

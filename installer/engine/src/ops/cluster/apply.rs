@@ -1,5 +1,10 @@
 //! `plan` and `apply`.
 
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+
+use crate::access::context::ClusterAccess as _;
 use crate::access::site_preflight::is_cloud;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -10,10 +15,7 @@ use crate::change::prepare::{Plan, prepare};
 use crate::change::report::PlanReport;
 use crate::change::safeguards::warn_about_state;
 use crate::change::start_over::StartOver;
-use crate::error::Error;
 use crate::offline_bundle::OfflineBundle;
-use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::Context;
 
 /// Computes what [`apply`] would do. An unsafe plan is returned too, so that it can be shown:
 /// see [`PlanReport::check`].

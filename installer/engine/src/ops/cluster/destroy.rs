@@ -10,10 +10,15 @@ use castrum_model::names::ResourceKind;
 use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::variables::refuse_omitted_variables;
+use castrum_reconcile::{Engine, Noop, Sites};
 use castrum_state::text::clean;
 use itertools::Itertools;
 use tokio::time::timeout;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::preview::preview;
 use crate::access::site_preflight::{is_cloud, refuse_inaccessible_clouds};
 use crate::change::applied::update_last_apply;
@@ -21,10 +26,6 @@ use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
 use crate::change::start_over::clear_node_state;
-use crate::error::Error;
-use crate::project::context::Context;
-use crate::project::variables::refuse_omitted_variables;
-use crate::reconcile::{Engine, Noop, Sites};
 use workloads::WorkloadResources;
 
 const STATE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,14 +1,14 @@
 //! OS updates: numbers the update in the state, and rolls that number out like any other change.
 
 use castrum_planner::lock::StateChange;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::Frontend;
 use crate::change::intent::{ApplyOptions, Intent};
 use crate::change::operation::Operation;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// Installs the distribution's updates on every node, or continues an unfinished update.
 pub async fn update_os(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use castrum_config::document::scale::{ScaleError, scaled};
-
-use crate::error::{Error, ErrorClass};
-use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::Context;
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 
 impl BlueprintEdit {
     /// Sets the node count of groups in a copy of the blueprint, and validates the result.

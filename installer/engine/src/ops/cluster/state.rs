@@ -1,13 +1,13 @@
 //! `forget` and `unlock`, which repair a cluster's recorded state without contacting the cluster.
 
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::store::{Lease, Project, describe_lease};
 use itertools::Itertools;
 
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::operation::Operation;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// Stops tracking a site or existing host that was removed from the blueprint and no longer exists. Until it
 /// is forgotten, every run checks it for leftover resources.

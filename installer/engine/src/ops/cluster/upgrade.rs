@@ -12,10 +12,16 @@ use castrum_planner::lock::{
     SoftwarePins, roll_back_pins, upgrade_pins,
 };
 use castrum_planner::software::SoftwarePlan;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::pin::{Fetcher, changed_archives, pin_newest_images, pinned_bundles};
+use castrum_project::platform::PlatformSpec;
+use castrum_project::version_notes::ClusterAge;
 use castrum_state::events::Events;
 use castrum_state::store::Project;
 use itertools::Itertools;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{Environment, pin_artifacts};
 use crate::access::preview::preview;
 use crate::access::state_copy::state_of_running_cluster;
@@ -30,13 +36,8 @@ use crate::change::operation::Operation;
 use crate::change::prepare::replace_machines;
 use crate::change::report::PlanReport;
 use crate::change::safeguards::{accept_image_settings, refuse_forbidden};
-use crate::error::{Error, ErrorClass};
 use crate::notifier::fetch_events;
 use crate::offline_bundle::OfflineBundle;
-use crate::pin::{Fetcher, changed_archives, pin_newest_images, pinned_bundles};
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
-use crate::project::version_notes::ClusterAge;
 use crate::software::Software;
 use crate::software::upgrade::{roll_back_software, upgrade_software};
 

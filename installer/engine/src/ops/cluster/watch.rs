@@ -5,7 +5,6 @@ mod alerts;
 mod node_objects;
 mod observation;
 mod os_updates;
-mod policy;
 mod relocation;
 mod repair;
 mod scaling;
@@ -17,27 +16,29 @@ use castrum_model::names::Timestamp;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, RepairStep};
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::cancel::Cancel;
+use castrum_watch::alert::WatchAlert;
+use castrum_watch::policy::WatchedNode;
 use itertools::Itertools;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::health::observe_api;
 use crate::access::preview::Preview;
-use crate::cancel::Cancel;
-use crate::change::backups::health::BackupHealth;
+use crate::backup::health::BackupHealth;
 use crate::change::data_loss::observe_volumes;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, WATCH};
 use crate::change::out_of_service::taint_stopped_nodes;
 use crate::change::report::PlanReport;
-use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
 use crate::software::Software;
 use node_objects::observe_readiness;
 use observation::{Observation, down_nodes, has_possible_steps, name_lost_data, software_hold, waiting};
-use policy::WatchedNode;
 use repair::{Repair, reboot, save_log};
 use scaling::Autoscaler;
 
-pub use alerts::{WatchAlert, send_alerts};
+pub use alerts::send_alerts;
 
 /// After repeated failures, a repair is retried every 2 to the power of this many passes.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
@@ -114,7 +115,7 @@ impl Backoff {
 
 impl Watch {
     /// Runs one pass, or does nothing if another command holds the cluster's lock. Errors become alerts. `context` must be from
-    /// [`crate::ops::StateLocation::load`].
+    /// [`castrum_project::applied_inputs::StateLocation::load`].
     pub async fn pass(&mut self, context: &Context, frontend: &dyn Frontend) -> WatchPass {
         let mut pass = WatchPass::default();
         match Box::pin(self.check_and_repair(context, frontend, &mut pass)).await {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use castrum_config::document::VariableInputs;
 use castrum_planner::event::{Event, EventKind};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_state::store::{Project, read_blueprint, runs};
 
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 /// Opens the project of a blueprint. If the blueprint is invalid, falls back to the local journal in its
 /// directory.

@@ -2,8 +2,10 @@
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_kube_api::logs::{CLUSTER_RESOURCE, LogList};
-pub use castrum_kube_api::logs::{LogLine, LogQuery};
 use castrum_kube_api::observability::GROUP;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::stack_features::require_component;
 use castrum_software::kubernetes::logs;
 use castrum_software::kubernetes::scope::{Permission, may};
 use castrum_state::text::clean;
@@ -12,10 +14,9 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::access::master_command::Masters;
 use crate::access::user::UserAccess;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::stack_features::require_component;
+
+pub use castrum_kube_api::logs::{LogLine, LogQuery};
 
 /// A master that is down delays each request by seconds, so namespaces are not searched one by one.
 const CONCURRENT_NAMESPACES: usize = 8;

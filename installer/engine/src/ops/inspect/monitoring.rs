@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_planner::health::ObservedApi;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::keyring::trust::unix_seconds;
 use futures_util::future::try_join3;
 use serde::{Deserialize, Serialize};
 
 use crate::access::admin_router::AdminRouter;
-use crate::access::within;
-use crate::error::Error;
-use crate::project::context::Context;
+use crate::access::context::ClusterAccess as _;
+use crate::access::deadline::within;
 
 const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The alerts that `status` repeats, because no health check shows their cause.

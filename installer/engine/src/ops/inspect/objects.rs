@@ -1,13 +1,14 @@
 //! Reads Kubernetes objects with either kind of credential.
 
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::scope::Scope;
 use kube::Client;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::user::UserAccess;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// A connection to the Kubernetes API.
 pub enum ApiAccess {

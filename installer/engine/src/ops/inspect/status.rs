@@ -15,22 +15,23 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
 use castrum_planner::wireguard::paths;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_reconcile::Engine;
 use tokio::time::{Instant, sleep};
 
 use crate::access::bastions::warn_about_bastions;
 use crate::access::boot::diagnose;
-use crate::access::environment::observer_fleet;
+use crate::access::context::ClusterAccess as _;
+use crate::access::fleet::observer_fleet;
 use crate::access::health::{API_POLL_INTERVAL, observe_api};
 use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
 use crate::access::refusals::find_refusals;
-use crate::backup::rebuild_warning;
-use crate::change::backups::health::BackupHealth;
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::backup::health::BackupHealth;
+use crate::backup::preconditions::rebuild_warning;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::reconcile::Engine;
 
 /// A cluster as observed once.
 pub struct Inspection {

@@ -10,6 +10,11 @@ use std::time::Duration;
 use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_kube_api::logs::{LogLine, LogList, LogQuery};
 use castrum_model::names::NodeName;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::cannot_write;
+use castrum_project::stack_features::require_component;
+use castrum_project::values_files;
 use castrum_software::kubernetes::ext::resource;
 use castrum_software::kubernetes::inventory::{rows, secret_values};
 use castrum_software::secrets::{KnownSecrets, MIN_INFERRED_BYTES};
@@ -23,15 +28,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::master_command::Masters;
 use crate::access::node::NodeAccess;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::cannot_write;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::stack_features::require_component;
-use crate::project::values_files;
 
 const CONCURRENT_NODES: usize = 16;
 const NODE_LIMITS: Limits = Limits { deadline: Duration::from_mins(3), stdout: 16 << 20, stderr: 4096 };

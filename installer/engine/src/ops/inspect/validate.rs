@@ -1,11 +1,11 @@
 //! The part of `validate` that needs downloads.
 
 use castrum_config::document::{Code, Problem};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::software_validation::plaintext_secrets;
 use castrum_state::text::clean;
 
-use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
-use crate::project::software_validation::plaintext_secrets;
 use crate::software::Software;
 
 /// Downloads the remote charts at their pinned versions, builds the kustomizations, and validates the releases against them. If a download

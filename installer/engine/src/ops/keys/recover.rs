@@ -19,28 +19,29 @@ use castrum_planner::recover::{
     Confidence, Finding, OldCaNodes, ProbeResult, ProbeResults, assess, forecast_recover, is_refused,
     old_ca_nodes,
 };
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::pin::pin_agent;
+use castrum_project::providers::ssh_options;
 use castrum_provider::{Fleet, NodeEndpoint};
 use castrum_provider_ssh::SshOptions;
+use castrum_reconcile::fleet::identify::{
+    IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
+};
+use castrum_reconcile::reach;
 use castrum_state::keyring::Seeds;
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use ring::rand::SystemRandom;
 
-use crate::access::environment::real_fleet;
+use crate::access::context::ClusterAccess as _;
+use crate::access::fleet::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
+use crate::backup::stages::bucket::update_keyring;
 use crate::change::administrators::writable_keyring;
 use crate::change::approve::approve;
-use crate::change::backups::bucket::update_keyring;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify_progress};
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::fleet::identify::{
-    IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
-};
-use crate::pin::pin_agent;
-use crate::project::context::Context;
-use crate::project::providers::ssh_options;
-use crate::reconcile::reach;
 
 /// The state collected while identifying the cluster's machines.
 struct Discovery<'a> {

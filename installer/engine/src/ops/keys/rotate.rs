@@ -1,19 +1,19 @@
 //! Lists and rotates the cluster's keys, and re-encrypts the keyring.
 
 use castrum_model::keys::RotationStage;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::keyring::{Administrators, KeyInfo, Keyring, KeyringError, Unlock};
 use castrum_state::store::Project;
 
 use crate::access::preview::{Preview, preview};
+use crate::backup::stages::bucket::update_keyring;
 use crate::change::approve::approve;
-use crate::change::backups::bucket::update_keyring;
 use crate::change::checked_plan;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// The keys of a cluster, and which of them the nodes use.
 pub struct KeyList {

@@ -3,21 +3,21 @@
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::platform::PlatformSpec;
+use castrum_reconcile::Outcome;
+use castrum_reconcile::fleet::ManifestSyncScope;
 
-use crate::access::environment::run_fleet;
 use crate::access::preview::{Preview, preview};
+use crate::backup::stages::plan::plan_claims;
+use crate::backup::stages::take::back_up_before_loss;
 use crate::change::approve::approve;
-use crate::change::backups::plan::plan_claims;
-use crate::change::backups::take::back_up_before_loss;
 use crate::change::data_loss::plan_drain_losses;
+use crate::change::fleet::run_fleet;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify};
 use crate::change::safeguards::refuse_without_keyring;
-use crate::error::{Error, ErrorClass};
-use crate::fleet::ManifestSyncScope;
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
-use crate::reconcile::Outcome;
 
 /// The availability to give a node.
 pub struct AvailabilityOptions {

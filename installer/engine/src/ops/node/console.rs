@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use castrum_model::boot_log::BootLog;
 use castrum_model::names::{NodeName, ResourcePath};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_provider::{Failure, Provider};
 
 use crate::access::boot::read_log;
+use crate::access::context::ClusterAccess as _;
 use crate::access::node::NodeMachine;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// How often a followed console is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

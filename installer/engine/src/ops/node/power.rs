@@ -1,5 +1,8 @@
 //! Powers a node's machine on or off through its provider, which also works while the platform is down.
 
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::files::write_file;
 use castrum_provider::PowerState;
 
 use crate::access::node::{NodeMachine, STOP_TIMES_FILE, stop_times};
@@ -8,9 +11,6 @@ use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, PowerAction, PowerOptions};
 use crate::change::operation::Operation;
 use crate::change::quorum::check_quorum;
-use crate::error::Error;
-use crate::files::write_file;
-use crate::project::context::Context;
 
 /// The power state of a machine before and after [`set_power`].
 pub struct PowerChange {

@@ -5,6 +5,8 @@ use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::change::matches_desired_spec;
 use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange, declared_nodes};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
@@ -14,8 +16,6 @@ use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::Intent;
 use crate::change::operation::Operation;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// Marks a node for replacement and applies the whole blueprint, which drains it and re-creates its machine.
 pub async fn replace_node(

@@ -5,6 +5,9 @@ use std::path::Path;
 
 use castrum_config::software::{CATALOG, ChartRef, ReleaseSource};
 use castrum_model::diagnostic::quote;
+use castrum_project::context::ChartRepositories;
+use castrum_project::error::Error;
+use castrum_project::settings_schema::{Schema, join, nested_fields};
 use castrum_software::chart::{AddOn, Chart, value_at};
 use castrum_software::repository::{Login, Repository};
 use castrum_software::sources::{Location, satisfies};
@@ -14,9 +17,6 @@ use serde_json::{Map, Value};
 
 use super::{PackageInfo, chart_ref};
 use crate::access::environment::cache;
-use crate::error::Error;
-use crate::project::context::ChartRepositories;
-use crate::project::settings_schema::{Schema, join, nested_fields};
 
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct PackageDetails {

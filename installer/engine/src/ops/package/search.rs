@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::software::CATALOG;
+use castrum_project::context::ChartRepositories;
+use castrum_project::error::Error;
 use castrum_software::chart::{Chart, Metadata, parse_document};
 use castrum_software::repository::Login;
 use castrum_state::text::{chain, clean};
@@ -15,8 +17,6 @@ use semver::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::change::frontend::Frontend;
-use crate::error::Error;
-use crate::project::context::ChartRepositories;
 
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use castrum_model::backup::BackupReason;
 use castrum_planner::lock::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 
-use crate::access::within;
-use crate::backup::{BackupRunner, Selection, defect_warning, has_controller, refuse_during_restore};
+use crate::access::deadline::within;
+use crate::backup::choice::defect_warning;
+use crate::backup::preconditions::{has_controller, refuse_during_restore};
+use crate::backup::runner::{BackupRunner, Selection};
 use crate::change::frontend::Frontend;
-use crate::error::Error;
-use crate::project::context::Context;
 
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::cancel::Cancel;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::cloud::{self, WorkloadResource};
 use castrum_state::text::clean;
 use tokio::time::sleep;
 
+use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
-use crate::access::within;
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 const LISTING_TIMEOUT: Duration = Duration::from_mins(1);
 /// Kubernetes waits six minutes before it detaches a disk from a dead node.

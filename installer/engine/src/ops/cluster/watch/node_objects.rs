@@ -6,15 +6,16 @@ use std::time::Duration;
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::scheduling::{is_node_ready, label};
 use castrum_model::names::NodeName;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::autoscaling::read_nodes;
 use castrum_software::kubernetes::out_of_service::delete_unless_ready;
+use castrum_watch::policy::{Readiness, WatchedNode};
 
-use super::policy::{Readiness, WatchedNode};
 use super::scaling::simulated_objects;
+use crate::access::context::ClusterAccess as _;
+use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
-use crate::access::within;
-use crate::error::Error;
-use crate::project::context::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 

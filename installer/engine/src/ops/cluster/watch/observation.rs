@@ -7,18 +7,18 @@ use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, DownNode, NodeLifecycle};
 use castrum_planner::plan::Action;
 use castrum_planner::software::SoftwarePlan;
+use castrum_project::applied_inputs::other_version;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_watch::alert::WatchAlert;
+use castrum_watch::policy::{self, Readiness, WatchedNode};
 use itertools::Itertools as _;
 
-use super::WatchAlert;
-use super::policy::{self, Readiness, WatchedNode};
 use crate::access::environment::record_with_local_programs;
 use crate::access::preview::{Preview, preview};
 use crate::change::operation::Operation;
 use crate::change::out_of_service::is_stopped;
 use crate::change::report::PlanReport;
-use crate::error::Error;
-use crate::project::applied_inputs::other_version;
-use crate::project::context::Context;
 
 pub(super) struct Observation {
     pub(super) record: ClusterRecord,

@@ -5,17 +5,18 @@ use std::time::Duration;
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::{OsUpdateLog, StateChange};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_state::text::clean;
 use castrum_transport::Limits;
+use castrum_watch::alert::WatchAlert;
 use futures_util::future::try_join_all;
 
-use super::WatchAlert;
 use super::observation::Observation;
 use super::repair::{Repair, save};
+use crate::access::context::ClusterAccess as _;
 use crate::access::node::NodeAccess;
 use crate::access::preview::Preview;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::Context;
 
 const CHECK_TIMEOUT: Duration = Duration::from_mins(5);
 

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::observed::Observed;
-
-use super::policy::WatchedNode;
+use castrum_watch::policy::WatchedNode;
 
 /// The successor of each node that should leave a paused zone. It is from the zone with the most spare nodes.
 ///

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_planner::lock::{ClusterState, RepairLog, StateChange};
 use castrum_planner::plan::Action;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_provider::{FailureClass, PowerState};
+use castrum_watch::policy::{self, WatchedNode};
 use itertools::Itertools as _;
 
 use super::node_objects::{delete_node, observe_readiness};
 use super::observation::{hold, software_hold, watched_nodes};
-use super::policy::{self, WatchedNode};
 use super::scaling::pause_failed_zones;
 use crate::access::preview::Preview;
 use crate::change::approve::approve;
@@ -21,8 +23,6 @@ use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::Plan;
 use crate::change::quorum::require_quorum_without;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// The work for one run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use castrum_autoscaler::{Attempts, Decision, Group, Member, Objects, decide};
 use castrum_config::blueprint::{self, NodeKind};
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::scheduling::{allocatable, is_node_ready, label};
@@ -14,25 +13,27 @@ use castrum_model::volumes::Resources;
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::{JoiningNode, LeavingNode, ScalingLog, StateChange};
 use castrum_planner::plan::StepId;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_provider::Clock as _;
 use castrum_software::kubernetes::autoscaling::{read_objects, record_event, unschedulable_pods};
 use castrum_state::clock::SystemClock;
+use castrum_watch::alert::WatchAlert;
+use castrum_watch::autoscaler::{Attempts, Decision, Group, Member, Objects, decide};
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::Resource as _;
 use tokio::time::sleep;
 
-use super::WatchAlert;
 use super::observation::Observation;
 use super::repair::{Repair, save};
+use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::change::data_loss::observe_volumes;
 use crate::change::execute::ApplyResult;
 use crate::change::operation::Operation;
 use crate::change::volume_moves::planned_node;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::Context;
 
 /// The file in the work directory that stands in for the API of a simulated cluster. It has [`Objects`] as JSON.
 const SIMULATED_OBJECTS_FILE: &str = "objects.json";

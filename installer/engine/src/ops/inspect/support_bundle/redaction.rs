@@ -5,12 +5,11 @@ use std::path::Path;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::software::SecretSource;
+use castrum_project::software_validation::generated_names;
 use castrum_provider::SecretRef;
 use castrum_software::secrets::{KnownSecrets, MIN_INFERRED_BYTES};
 use castrum_software::sources::Charts;
 use serde_json::Value;
-
-use crate::project::software_validation::generated_names;
 
 const OMITTED: &str = "(omitted)";
 /// The fields of a blueprint whose content Castrum does not understand, so that any part may be a secret.

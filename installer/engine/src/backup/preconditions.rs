@@ -1,0 +1,69 @@
+//! What a cluster can back up, and when it must not.
+
+use castrum_config::stack::KubernetesComponent;
+use castrum_model::names::ComponentName;
+use castrum_planner::lock::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_software::kubernetes::backups;
+
+use crate::access::context::ClusterAccess as _;
+use crate::access::kubernetes::kubernetes;
+
+const FINISH_REBUILD: &str = "run `castrum backup restore --all` again";
+
+/// Whether the blueprint has the components that back up claims and images.
+pub(crate) fn backs_up_volumes(context: &Context) -> bool {
+    declares_controller(context) && context.stack.runs(KubernetesComponent::VolumeBackup)
+}
+
+pub(crate) fn require_volume_backups(context: &Context) -> Result<(), Error> {
+    if backs_up_volumes(context) {
+        return Ok(());
+    }
+    Err(Error::usage("this cluster's stack does not back up claims and images")
+        .hint("use the Kubernetes stack, and do not disable its component `volume-backup`"))
+}
+
+pub(crate) fn components_with_backups(context: &Context) -> Vec<ComponentName> {
+    let components = context.stack.components.iter().filter(|(_, component)| component.backup.is_some());
+    components.map(|(name, _)| name.clone()).collect()
+}
+
+pub(super) fn declares_controller(context: &Context) -> bool {
+    context.has_kubernetes_api() && context.stack.runs(KubernetesComponent::Backup)
+}
+
+/// Whether the running cluster accepts backup jobs. One that Castrum 0.1.0 has installed does not.
+pub(crate) async fn has_controller(context: &Context) -> Result<bool, Error> {
+    Ok(declares_controller(context) && backups::accepts_jobs(&kubernetes(context).await?.client).await?)
+}
+
+/// Returns the record. Fails if the cluster does not exist, or is simulated and thus has no data.
+pub(crate) fn require_data(context: &Context) -> Result<ClusterRecord, Error> {
+    let record = context.existing_record()?;
+    context.require_machines("have no data to back up")?;
+    Ok(record)
+}
+
+/// Empty unless a rebuild was interrupted.
+pub(crate) fn rebuild_warning(record: &ClusterRecord) -> String {
+    if record.state.rebuild().is_none() {
+        return String::new();
+    }
+    format!(
+        "warning: the rebuild of the cluster has not ended, so data may be missing\nhint: {FINISH_REBUILD}\n"
+    )
+}
+
+/// The backups of a cluster that still lacks its data would displace the good ones.
+pub(crate) fn refuse_during_restore(record: &ClusterRecord) -> Result<(), Error> {
+    if record.state.rebuild().is_some() {
+        return Err(Error::refused("the rebuild of the cluster has not ended").hint(FINISH_REBUILD));
+    }
+    if let Some(component) = record.state.restores().keys().next() {
+        return Err(Error::refused(format!("the restore of {component} has not ended"))
+            .hint("run `castrum apply` to finish it"));
+    }
+    Ok(())
+}

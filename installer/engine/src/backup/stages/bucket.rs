@@ -1,0 +1,133 @@
+//! Checks the bucket of the `backup` section, and keeps the encrypted keyring in it.
+
+use std::time::Duration;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_model::keys::RotationStage;
+use castrum_planner::lock::ClusterState;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::stack_secrets::pin_secrets;
+use castrum_state::keyring::KeyringFile;
+
+use crate::access::context::ClusterAccess as _;
+use crate::access::deadline::within;
+use crate::access::preview::Preview;
+use crate::backup::epoch::former_cluster_warning;
+use crate::backup::recovery::{check_bucket, store_recovery_files};
+use crate::backup::section::{SECTION, section_values};
+use crate::backup::store::default_storage;
+use crate::change::frontend::Frontend;
+use crate::change::intent::Goal;
+use crate::change::prepare::Plan;
+use crate::notifier::Notifier;
+
+/// How long a run waits for a bucket that it needs, and for one that it can do without.
+const REQUIRED_TIMEOUT: Duration = Duration::from_mins(1);
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn is_applied(blueprint: &Blueprint, state: &ClusterState) -> bool {
+    state.applied_infrastructure().get(SECTION) == Some(&section_values(blueprint))
+}
+
+/// Whether the plan must not run without the bucket: it changes the section, its credential, the keys or the administrators.
+fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
+    let Plan { context, intent, record, report, .. } = plan;
+    let Some(settings) = &context.blueprint.backup else { return Ok(false) };
+    if !intent.goal.requires_health() {
+        return Ok(intent.goal == Goal::RotateKeys);
+    }
+    if report.changes_administrators {
+        return Ok(true);
+    }
+    let Some(record) = record else { return Ok(true) };
+    if !record.state.restores().is_empty() {
+        return Ok(false);
+    }
+
+    let mut pins = record.pins.clone();
+    pin_secrets(context, &mut pins)?;
+    let is_same_credential =
+        pins.secrets.get(&settings.credentials) == record.pins.secrets.get(&settings.credentials);
+    Ok(!is_same_credential || !is_applied(&context.blueprint, &record.state))
+}
+
+/// Fails if the blueprint has a bucket that this machine cannot list. Needs no keyring.
+pub async fn check_bucket_access(context: &Context) -> Result<(), Error> {
+    if context.blueprint.backup.is_none() || !context.environment().has_machines() {
+        return Ok(());
+    }
+
+    let bucket = default_storage(context)?;
+    within(REQUIRED_TIMEOUT, async { bucket.directories().await.map(drop).map_err(Error::from) }).await
+}
+
+/// Tests the bucket. Only warns about a bucket that has worked before, so that its outage blocks no repair.
+pub(crate) async fn check(plan: &Plan<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
+    let Some(settings) = &plan.context.blueprint.backup else { return Ok(()) };
+    let is_dry_run = frontend.is_dry_run();
+    // Such a run has read its store already, and has not fetched a missing keyring.
+    if is_dry_run && plan.intent.goal == Goal::Restore {
+        return Ok(());
+    }
+
+    let must_work = is_required(plan)?;
+    let limit = if must_work { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
+    let Err(error) = within(limit, Box::pin(check_bucket(plan.context, is_dry_run))).await else {
+        return Ok(());
+    };
+
+    let bucket = &settings.to;
+    if must_work {
+        let error =
+            error.context(format!("nothing was changed, because backups cannot be stored in `{bucket}`"));
+        return Err(Error { class: ErrorClass::Preflight, ..error }
+            .hint("correct the `backup` section, or run the command again when the bucket works"));
+    }
+    frontend.note(&format!("warning: backups cannot be stored in `{bucket}`: {}\n", error.summary()));
+    Ok(())
+}
+
+/// Stays silent if the store cannot be read, which [`check`] reports.
+pub(crate) async fn warn_of_former_cluster(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
+    if let Ok(warning) = within(REQUIRED_TIMEOUT, Box::pin(former_cluster_warning(context, preview))).await {
+        notifier.note(&warning);
+    }
+}
+
+/// Stores the keyring if the run gives the masters a new bucket or lets them encrypt with a new key. Without the keyring,
+/// their backups would be unreadable after the loss of this machine.
+pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<(), Error> {
+    let Plan { context, intent, preview, .. } = plan;
+    let Some(settings) = &context.blueprint.backup else { return Ok(()) };
+    let activates_key = preview.desired.keys.stage == RotationStage::Overlap && intent.goal != Goal::Restore;
+    if !activates_key && !is_required(plan)? {
+        return Ok(());
+    }
+
+    let stored = within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files(context, notifier, None))).await;
+    stored.map_err(|error| {
+        error
+            .context(format!(
+                "no node was changed, because the keyring cannot be stored in `{}`",
+                settings.to
+            ))
+            .hint("remove the cause, and run `castrum apply`")
+    })
+}
+
+/// Updates the backup store's copy of the keyring, or warns. `resealed` has just got a new passphrase or key.
+pub(crate) async fn update_keyring(
+    context: &Context,
+    notifier: &dyn Notifier,
+    resealed: Option<&KeyringFile>,
+) {
+    let limit = if resealed.is_some() { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
+    if let Err(error) = within(limit, Box::pin(store_recovery_files(context, notifier, resealed))).await {
+        notifier.note(&format!(
+            "warning: the backup store's copy of the keyring was not updated: {}\n\
+             hint: remove the cause, and run `castrum backup create`; until then, keep any earlier recovery key\n",
+            error.summary()
+        ));
+    }
+}

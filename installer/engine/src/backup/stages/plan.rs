@@ -1,0 +1,317 @@
+//! Finds the backup for each claim whose data a plan deletes, and for each claim that is already lost.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use castrum_backup::Listing;
+use castrum_backup::recovery::{self, RecoveryFile};
+use castrum_model::names::{NodeName, ResourceKind};
+use castrum_model::resource::PowerState;
+use castrum_model::volumes::ClaimName;
+use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
+use castrum_planner::data_loss::{Data, DataLossPlan, ObservedVolume, has_vanished};
+use castrum_planner::plan::Action;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_software::Installer as _;
+use castrum_software::kubernetes::claim_access::{self, Claim};
+use itertools::Itertools;
+
+use crate::access::context::ClusterAccess as _;
+use crate::access::deadline::within;
+use crate::access::kubernetes::kubernetes;
+use crate::access::preview::Preview;
+use crate::access::volumes::{inspect_volumes, lost_among};
+use crate::backup::choice::{choose_newest, defect_warning, recent_namesake, skipped_warning};
+use crate::backup::preconditions::{backs_up_volumes, has_controller};
+use crate::backup::store::{default_storage, default_store};
+use crate::change::report::PlanReport;
+use crate::change::volume_moves::placement_query;
+use crate::notifier::Notifier;
+
+/// How long a plan waits for the list of backups, and for the search for lost claims.
+const TIMEOUT: Duration = Duration::from_secs(45);
+const SKIP_HINT: &str = "to delete the data without a backup, pass `--skip-backup`";
+const REGISTRATION_HINT: &str = "its kubelet registers within five minutes; then run the command again";
+
+/// A claim that has or had data.
+struct ObservedClaim {
+    claim: Claim,
+    volume: ObservedVolume,
+    is_lost: bool,
+}
+
+/// Fills `report.data_loss.claims`. Unless the run `may_restore`, that covers only the claims that the plan deletes.
+pub(crate) async fn plan_claims(
+    context: &Context,
+    notifier: &dyn Notifier,
+    preview: &Preview,
+    report: &mut PlanReport,
+    may_restore: bool,
+) -> Result<(), Error> {
+    let desired = &preview.desired;
+    if !context.has_kubernetes_api() || desired.state.members().is_empty() {
+        return Ok(());
+    }
+    // A rebuild restores the volumes itself, and a pending restore of etcd replaces the claims.
+    let is_restoring = desired.state.rebuild().is_some() || !desired.state.restores().is_empty();
+    let has_target = desired.nodes.values().any(|node| node.schedulable);
+    let restores = may_restore && backs_up_volumes(context) && has_target && !is_restoring;
+
+    let mut observed = Vec::new();
+    if report.data_loss.deletes_claims() {
+        observed = Box::pin(observe_claims(context, preview)).await?;
+    } else if restores && Box::pin(is_worth_searching(context, preview, report)).await {
+        match within(TIMEOUT, Box::pin(observe_claims(context, preview))).await {
+            Ok(claims) => observed = claims,
+            Err(error) => tracing::warn!("cannot look for lost volumes: {}", error.summary()),
+        }
+    }
+
+    let PlanReport { data_loss: plan, software, .. } = report;
+    let mut sources = BTreeSet::new();
+    for found in &observed {
+        let claim = &found.claim;
+        let is_deleted =
+            claim.is_deleted() || software.deleted_claims.iter().any(|deleted| deleted.claim == claim.name);
+        let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
+        let loses_data = plan.names(&Data::Claim(claim.name.clone()));
+        if let Some(node) = Box::pin(unregistered_holder(context, preview, found)).await? {
+            let text =
+                format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
+            if !loses_data {
+                notifier.note(&format!("warning: {text}\nhint: {REGISTRATION_HINT}\n"));
+                continue;
+            }
+            if !plan.skips_backup && !claim.is_skipped() {
+                return Err(Error::refused(text).hint(REGISTRATION_HINT).hint(SKIP_HINT));
+            }
+        }
+
+        if loses_data || (found.is_lost && needs_restore) {
+            let obstacle = find_obstacle(context, preview, found, plan.skips_backup);
+            plan.claims.push(plan_claim(claim, needs_restore, obstacle));
+            sources.extend(found.volume.node.clone());
+        }
+    }
+
+    Box::pin(fall_back_to_stored(context, notifier, &mut plan.claims)).await;
+    if plan.restores_claims() {
+        Box::pin(mark_unschedulable(context, preview, sources, &mut plan.claims)).await;
+    }
+    Box::pin(refuse_without_controller(context, plan)).await
+}
+
+pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<String>) -> ClaimPlan {
+    let backup = if claim.is_skipped() { PlannedBackup::Exempt } else { PlannedBackup::New };
+    let uid = claim.uid().to_owned();
+    ClaimPlan {
+        claim: claim.name.clone(),
+        uid,
+        needs_restore,
+        obstacle,
+        backup,
+        unschedulable: None,
+        namesake_backup: None,
+        last_restore: claim.last_restore(),
+    }
+}
+
+/// Spares a cluster without backups the search for lost claims, unless a machine is missing.
+async fn is_worth_searching(context: &Context, preview: &Preview, report: &PlanReport) -> bool {
+    if !preview.desired.masters().any(|(name, _)| is_alive(preview, name)) {
+        return false;
+    }
+    let creates_machine = report.forecast.steps().any(|step| {
+        matches!(&step.action, Action::Ensure(ensure) if ensure.create && ensure.path.kind == ResourceKind::Machine)
+    });
+    if creates_machine || context.blueprint.backup.is_some() {
+        return true;
+    }
+
+    // The first backup puts this file into the store. A listing would have to decrypt the keyring.
+    let read = async {
+        let storage = default_storage(context)?;
+        let keys = recovery::read(&*storage, &preview.desired.cluster, RecoveryFile::Keys).await?;
+        Ok::<_, Error>(keys.is_some())
+    };
+    within(TIMEOUT, Box::pin(read)).await.unwrap_or(true)
+}
+
+async fn observe_claims(context: &Context, preview: &Preview) -> Result<Vec<ObservedClaim>, Error> {
+    let cluster = kubernetes(context).await?;
+    let claims = claim_access::list(&cluster.client).await?;
+    if claims.is_empty() {
+        return Ok(Vec::new());
+    }
+    let volumes = cluster.volumes().await?;
+
+    // Asking the nodes takes time, and a ready pod proves that its volume exists.
+    let may_be_lost = |claim: &&Claim| {
+        !claim.has_ready_pod() && claim.local_volume().is_some_and(|(_, node)| is_alive(preview, &node))
+    };
+    let suspects: Vec<ClaimName> =
+        claims.iter().filter(may_be_lost).map(|claim| claim.name.clone()).collect();
+    let lost = lost_among(context, &suspects).await.unwrap_or_else(|error| {
+        tracing::warn!("cannot ask the nodes for their volumes: {}", error.summary());
+        Vec::new()
+    });
+
+    let bound = claims.into_iter().filter_map(|claim| {
+        let volume = volumes.iter().find(|volume| volume.claim.as_ref() == Some(&claim.name))?.clone();
+        let is_lost = lost.contains(&claim.name) || has_vanished(&volume, &preview.observed);
+        Some(ObservedClaim { claim, volume, is_lost })
+    });
+    Ok(bound.collect())
+}
+
+fn is_alive(preview: &Preview, node: &NodeName) -> bool {
+    let Preview { desired, observed, .. } = preview;
+    let path = observed.machine_paths().find(|path| path.node().as_ref() == Some(node));
+    let power = path.and_then(|path| observed.machine(path)).map(|machine| machine.power);
+    matches!(power, Some(PowerState::On | PowerState::Unknown))
+        && observed.recent_heartbeat(node, &desired.limits, observed.taken_at).is_some()
+}
+
+/// Why the run takes no backup of a claim, to follow "because".
+fn find_obstacle(
+    context: &Context,
+    preview: &Preview,
+    found: &ObservedClaim,
+    skips_backup: bool,
+) -> Option<String> {
+    if found.is_lost {
+        Some("its volume is lost".to_owned())
+    } else if let Some(node) = found.volume.node.as_ref().filter(|node| !is_alive(preview, node)) {
+        Some(format!("{node} is down"))
+    } else if skips_backup {
+        Some("`--skip-backup` is set".to_owned())
+    } else if backs_up_volumes(context) {
+        found.claim.obstacle().map(str::to_owned)
+    } else {
+        Some("the component `volume-backup` is disabled".to_owned())
+    }
+}
+
+fn needs_stored_backup(planned: &ClaimPlan) -> bool {
+    planned.obstacle.is_some() && planned.backup == PlannedBackup::New
+}
+
+fn gets_empty_volume(planned: &ClaimPlan) -> bool {
+    planned.needs_restore && planned.backup == PlannedBackup::Exempt
+}
+
+async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plans: &mut [ClaimPlan]) {
+    if !plans.iter().any(|planned| needs_stored_backup(planned) || gets_empty_volume(planned)) {
+        return;
+    }
+
+    let choose = async {
+        let store = default_store(context).await?.store;
+        let listing = store.list().await?;
+        choose_stored(notifier, &listing, store.location(), plans)
+    };
+    let chosen = within(TIMEOUT, Box::pin(choose)).await;
+    if let Err(error) = chosen {
+        for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
+            planned.backup = PlannedBackup::Unknown { cause: error.summary() };
+        }
+    }
+}
+
+/// Looks up the newest backup of each claim that cannot get a new one. `store` is the location of `listing`.
+pub(crate) fn choose_stored(
+    notifier: &dyn Notifier,
+    listing: &Listing,
+    store: &str,
+    plans: &mut [ClaimPlan],
+) -> Result<(), Error> {
+    for planned in plans.iter().filter(|planned| gets_empty_volume(planned)) {
+        notifier.note(&skipped_warning(listing, &planned.subject()));
+    }
+
+    // An unreadable record of one claim must not keep the others from being restored.
+    let mut subjects = Vec::new();
+    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
+        match listing.newest_of(&planned.subject()) {
+            Ok(_) => subjects.push(planned.subject()),
+            Err(error) => planned.backup = PlannedBackup::Unknown { cause: Error::from(error).summary() },
+        }
+    }
+
+    let choice = choose_newest(listing, &subjects)?;
+    notifier.note(&choice.notes.concat());
+    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
+        let subject = planned.subject();
+        let mut chosen = choice.backups.iter().find(|backup| backup.subject() == subject);
+        let mut fallback = PlannedBackup::Missing { store: store.to_owned() };
+        if let Some(cause) = choice.undecided.get(&subject) {
+            fallback = PlannedBackup::Unknown { cause: cause.clone() };
+        } else if let Some(restore) = &planned.last_restore
+            && restore.supersedes(chosen)
+        {
+            chosen = listing.backups.iter().find(|backup| restore.is_from(backup));
+            notifier.note(&chosen.map_or_default(defect_warning));
+            let cause = format!(
+                "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
+                 choose with `castrum backup restore NAME`",
+                restore.backup
+            );
+            fallback = PlannedBackup::Unknown { cause };
+        }
+
+        planned.backup = chosen.map_or(fallback, PlannedBackup::stored);
+        let namesake = recent_namesake(listing, &subject).filter(|other| chosen != Some(*other));
+        planned.namesake_backup = namesake.map(|other| other.name.clone());
+    }
+    Ok(())
+}
+
+/// Checks taints and the other scheduling rules for the claims on `sources`. The run checks them again, so this may fail.
+async fn mark_unschedulable(
+    context: &Context,
+    preview: &Preview,
+    sources: BTreeSet<NodeName>,
+    plans: &mut [ClaimPlan],
+) {
+    let query = placement_query(&preview.desired, &preview.observed, sources);
+    let Ok(storage) = within(TIMEOUT, Box::pin(inspect_volumes(context, &query))).await else { return };
+
+    for group in &storage.groups {
+        let targets = preview.desired.nodes.iter().filter(|(_, node)| node.schedulable);
+        let objections: Option<Vec<String>> =
+            targets.map(|(name, _)| Some(format!("{name} {}", group.unsuitable.get(name)?))).collect();
+        let Some(objections) = objections else { continue };
+
+        for planned in plans.iter_mut().filter(|planned| planned.is_restored()) {
+            let name = planned.claim.to_string();
+            if group.volumes.iter().any(|volume| volume.display_name() == name) {
+                planned.unschedulable = Some(objections.iter().take(3).join("; "));
+            }
+        }
+    }
+}
+
+/// The volumes of a running machine only seem lost while it has no Node object, as after an interrupted removal.
+async fn unregistered_holder(
+    context: &Context,
+    preview: &Preview,
+    found: &ObservedClaim,
+) -> Result<Option<NodeName>, Error> {
+    let Some(node) = found.volume.node.clone().filter(|node| found.is_lost && is_alive(preview, node)) else {
+        return Ok(None);
+    };
+    let is_registered = claim_access::is_registered(&kubernetes(context).await?.client, &node).await?;
+    Ok((!is_registered).then_some(node))
+}
+
+async fn refuse_without_controller(context: &Context, plan: &DataLossPlan) -> Result<(), Error> {
+    let claims = plan.claims_to_back_up().join(", ");
+    if claims.is_empty() || has_controller(context).await? {
+        return Ok(());
+    }
+    let text = format!("the plan deletes the data of {claims}, and the cluster cannot back it up yet");
+    Err(Error::refused(text)
+        .hint("first apply a blueprint that deletes no data, which installs the backup controller")
+        .hint(SKIP_HINT))
+}

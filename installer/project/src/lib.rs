@@ -1,0 +1,29 @@
+//! Loads and validates a blueprint. The result is a [`context::Context`]. Nothing here contacts a cluster.
+//!
+//! [`pin`] resolves the versions for the lock file. [`error::Error`] is also the error of every operation on a loaded project.
+
+pub mod add_ons;
+pub mod applied_inputs;
+pub mod blueprint_edit;
+pub mod checkout;
+pub mod context;
+mod endpoints;
+pub mod error;
+pub mod files;
+mod host_files;
+mod installation;
+pub mod pin;
+pub mod platform;
+pub mod problems;
+pub mod providers;
+mod schema_cost;
+pub mod settings_schema;
+mod site_networks;
+pub mod software_validation;
+pub mod stack_features;
+pub mod stack_secrets;
+mod stack_settings;
+pub mod validation;
+pub mod values_files;
+pub mod variables;
+pub mod version_notes;
