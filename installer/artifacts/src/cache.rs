@@ -81,7 +81,7 @@ impl Cache {
     pub async fn import_url(&self, url: &str) -> Result<Blob> {
         let staging = self.staging()?;
         let path = staging.path().join("download");
-        Box::pin(Downloader::default().download(url, &path)).await?;
+        Downloader::default().download(url, &path).await?;
         self.import_file(&path)
     }
 

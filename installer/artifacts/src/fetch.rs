@@ -57,7 +57,7 @@ pub(crate) async fn fetch_file(
     let to = staging.path().join("download");
     let watch = || Some(progress(name, to.metadata().ok()?.len(), size));
     // Boxed, because the future of every operation would otherwise contain the HTTP client's.
-    with_progress(Box::pin(downloader.download(url, &to)), watch, listener).await?;
+    with_progress(downloader.download(url, &to), watch, listener).await?;
     let size = verify_and_store(cache, to, name, sha256).await?;
     listener(progress(name, size, size));
     Ok(())

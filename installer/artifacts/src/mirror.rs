@@ -211,7 +211,7 @@ impl Mirror {
     }
 
     async fn archive(&self, is_security: bool) -> Result<&str> {
-        let urls = self.archives.get_or_init(|| Box::pin(ArchiveUrls::find(self.url.as_deref()))).await;
+        let urls = self.archives.get_or_init(|| ArchiveUrls::find(self.url.as_deref())).await;
         let urls = urls.as_ref().ok_or(ArtifactError::NoMirror)?;
         Ok(if is_security { &urls.security } else { &urls.main })
     }

@@ -131,7 +131,7 @@ impl UpstreamClient {
     async fn read(&self, cache: &Cache, url: &str) -> Result<String> {
         let staging = cache.staging()?;
         let path = staging.path().join("download");
-        Box::pin(self.0.download(url, &path)).await?;
+        self.0.download(url, &path).await?;
         let bytes = std::fs::read(&path).map_err(ArtifactError::file("read", &path))?;
         Ok(String::from_utf8_lossy_owned(bytes))
     }

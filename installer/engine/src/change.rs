@@ -50,7 +50,7 @@ pub(crate) async fn checked_plan<'a>(
 ) -> Result<CheckedPlan<'a>, Error> {
     let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
     let checked = Box::pin(plan.check(operation.frontend)).await?;
-    Box::pin(bucket::check(checked.plan(), operation.frontend)).await?;
+    bucket::check(checked.plan(), operation.frontend).await?;
     Ok(checked)
 }
 
@@ -63,7 +63,7 @@ pub(crate) async fn converge(operation: &Operation<'_>, intent: Intent<'_>) -> R
 
     let checked = checked_plan(operation, intent).await?;
     let were_releases_unknown = checked.plan().report.software.unobserved.is_some();
-    let guard = Box::pin(UpgradeGuard::for_plan(checked.plan(), operation.frontend)).await;
+    let guard = UpgradeGuard::for_plan(checked.plan(), operation.frontend).await;
     let approved = checked.approve(operation.frontend, Confirmation::Apply)?;
 
     let mut result = Box::pin(approved.execute(operation)).await?;

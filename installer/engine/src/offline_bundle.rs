@@ -148,7 +148,7 @@ impl OfflineBundle {
 
         programs::substitute_tools(&cache, &index)?;
         if index.is_of_other_version() {
-            Box::pin(programs::use_installed(context, &cache, &mut index)).await?;
+            programs::use_installed(context, &cache, &mut index).await?;
         }
 
         let software = Software::load(context, index.software.clone()).await?;

@@ -213,14 +213,8 @@ impl Software {
         if record.is_none() {
             let pins = context.record_or_new()?.pins;
             let none = AssumedReleases::default();
-            return Box::pin(plan_without_cluster(
-                context.platform(),
-                &pins,
-                &none,
-                &deployments,
-                delete_volumes,
-            ))
-            .await;
+            return plan_without_cluster(context.platform(), &pins, &none, &deployments, delete_volumes)
+                .await;
         }
         let plan = if context.has_kubernetes_api() && !preview.may_have_api() {
             Err(Error::other("no master is running yet"))

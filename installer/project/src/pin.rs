@@ -102,8 +102,7 @@ impl<'a> Fetcher<'a> {
         let mut resolved = match freshness {
             ListFreshness::Fresh => mirror.resolve(self.cache, &sources, freshness).await?,
             ListFreshness::Cached => {
-                Box::pin(mirror.resolve_and_fetch(self.cache, &sources, &progress_listener(self.events)))
-                    .await?
+                mirror.resolve_and_fetch(self.cache, &sources, &progress_listener(self.events)).await?
             }
         };
         let count: usize = resolved.values().map(Vec::len).sum();

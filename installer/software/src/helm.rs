@@ -55,7 +55,7 @@ pub(crate) async fn install(
         let package = CondaPackage { sha256, file: package.file.clone() };
         conda_program(cache, stack.channel.as_deref(), &package, &format!("bin/{name}")).await
     } else {
-        Box::pin(tool.install(cache, version, platform, &stack.mirrors)).await
+        tool.install(cache, version, platform, &stack.mirrors).await
     };
     found.map_err(|error| Error { message: format!("failed to download `{name}`"), ..with_cause(&error) })
 }

@@ -221,7 +221,7 @@ pub async fn resolve(
         let chart = match (local, &location) {
             (Some(chart), _) => Arc::clone(chart),
             (None, Location::Kustomization(dir)) => {
-                Arc::new(Box::pin(kustomize::build(dir, cache, &blueprint.stack)).await?)
+                Arc::new(kustomize::build(dir, cache, &blueprint.stack).await?)
             }
             (None, _) => {
                 return Err(Error::other(format!(

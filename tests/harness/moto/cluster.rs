@@ -85,8 +85,7 @@ impl MotoCluster {
     pub async fn new(emulator: Emulator, mut cluster: Cluster) -> Self {
         adapt_to_aws(&mut cluster.blueprint);
         let dir = tempfile::tempdir().expect("a directory");
-        let inner =
-            Box::pin(CloudCluster::new(Cloud::Aws, write_wrapper(&emulator, dir.path(), &[]), cluster)).await;
+        let inner = CloudCluster::new(Cloud::Aws, write_wrapper(&emulator, dir.path(), &[]), cluster).await;
         Self { emulator, inner, _dir: dir }
     }
 

@@ -138,7 +138,7 @@ impl ScenarioRunner {
             let run = self.run(&step.command, None, 0).await;
             self.check_run(step, fault_free, run);
         } else {
-            Box::pin(self.run_with_faults(step)).await;
+            self.run_with_faults(step).await;
             self.clear_faults().await;
             let run = self.run(&step.command, None, 0).await;
             let retry_desired = self.retry(step, &run);

@@ -94,7 +94,7 @@ async fn full_store(masters: u32) -> Scenario {
 fn repair_reaches_one_master_at_a_time_while_its_gate_and_every_probe_fail() {
     for masters in [1, 3] {
         on_sim(async {
-            let mut scenario = Box::pin(full_store(masters)).await;
+            let mut scenario = full_store(masters).await;
             scenario.set("store", "quota", 20);
             let outcome = scenario.apply().await;
 
@@ -115,7 +115,7 @@ fn repair_reaches_one_master_at_a_time_while_its_gate_and_every_probe_fail() {
 #[test]
 fn gate_still_holds_a_change_that_is_not_its_repair() {
     on_sim(async {
-        let scenario = Box::pin(full_store(3)).await;
+        let scenario = full_store(3).await;
         scenario.upgrade("store");
         let outcome = scenario.apply().await;
         assert_eq!(scenario.restarted("store"), [""; 0]);
@@ -127,7 +127,7 @@ fn gate_still_holds_a_change_that_is_not_its_repair() {
 #[test]
 fn repair_restarts_no_member_that_quorum_needs() {
     on_sim(async {
-        let mut scenario = Box::pin(full_store(3)).await;
+        let mut scenario = full_store(3).await;
         scenario.fail("store", &["masters-2"]).await;
         scenario.set("store", "quota", 20);
         scenario.apply().await;

@@ -53,7 +53,7 @@ fn break_store(harness: &mut Harness) {
 }
 
 async fn in_outage(cluster: Cluster) -> Harness {
-    let mut harness = Box::pin(running(cluster)).await;
+    let mut harness = running(cluster).await;
     break_store(&mut harness);
     sleep(Duration::from_mins(1)).await;
     harness

@@ -18,12 +18,12 @@ use crate::view::style::{comma_list, json_line};
 
 pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
     match args {
-        args::Backup::Create(args) => Box::pin(create(args, global)).await,
-        args::Backup::List(args) => Box::pin(list(args, global)).await,
-        args::Backup::Verify(args) => Box::pin(verify(args, global)).await,
-        args::Backup::Restore(args) => Box::pin(restore(args, global)).await,
-        args::Backup::Delete(args) => Box::pin(delete(args, global)).await,
-        args::Backup::Cancel(args) => Box::pin(cancel(args, global)).await,
+        args::Backup::Create(args) => create(args, global).await,
+        args::Backup::List(args) => list(args, global).await,
+        args::Backup::Verify(args) => verify(args, global).await,
+        args::Backup::Restore(args) => restore(args, global).await,
+        args::Backup::Delete(args) => delete(args, global).await,
+        args::Backup::Cancel(args) => cancel(args, global).await,
     }
 }
 

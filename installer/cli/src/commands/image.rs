@@ -34,7 +34,7 @@ pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::approving(global, args.dry_run.into());
     let pushed = match args.kubeconfig.choice(global) {
         Some(choice) => {
-            let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+            let access = ops::UserAccess::open(&choice).await?;
             Box::pin(ops::push_image_as_user(&access, &terminal, &args.archive, &args.image)).await?
         }
         None => {
@@ -47,7 +47,7 @@ pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
 
 pub async fn list(kubeconfig: &KubeconfigFlags, global: &Global) -> Result<u8, Error> {
     if let Some(choice) = kubeconfig.choice(global) {
-        let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+        let access = ops::UserAccess::open(&choice).await?;
         let images = Box::pin(ops::list_images_as_user(&access)).await?;
         show(
             &images,
@@ -66,7 +66,7 @@ pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::approving(global, args.approval);
     let deleted = match args.kubeconfig.choice(global) {
         Some(choice) => {
-            let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+            let access = ops::UserAccess::open(&choice).await?;
             Box::pin(ops::delete_image_as_user(&access, &terminal, options)).await?
         }
         None => Box::pin(ops::delete_image(&load_quietly(global)?, &terminal, options)).await?,

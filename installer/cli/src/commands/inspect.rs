@@ -50,7 +50,7 @@ async fn user_status(
 
     let access = ops::UserAccess::open(choice).await?;
     let scope = access.scope(args.namespace.as_deref()).await?;
-    let overview = Box::pin(overview(&access.client, &scope)).await?;
+    let overview = overview(&access.client, &scope).await?;
 
     let status = json::UserStatus { user: &access.user, server: &access.server, overview: &overview };
     print_document(&Document::UserStatus(&status), global, |opts| overview_text(&status, opts));
@@ -65,7 +65,7 @@ async fn user_status(
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     if let Some(choice) = args.kubeconfig.choice(global) {
-        return Box::pin(user_status(args, &choice, global)).await;
+        return user_status(args, &choice, global).await;
     }
     if args.namespace.is_some() {
         return Err(Error::usage(
@@ -256,7 +256,7 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     };
     if !watcher.until(condition.needs_api().then_some(&context), is_met).await {
         drop(watcher);
-        let _ = tokio::time::timeout(EXPLANATION_TIMEOUT, Box::pin(note_causes(&context, global))).await;
+        let _ = tokio::time::timeout(EXPLANATION_TIMEOUT, note_causes(&context, global)).await;
 
         let text = format!("condition `{condition}` was not met within {} s", args.timeout);
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
@@ -290,7 +290,7 @@ fn view<'a>(stack: &'a Stack, inspection: &'a Inspection) -> ClusterView<'a> {
 
 pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?.observer();
-    let status = Box::pin(async {
+    let status = async {
         let mut inspection = inspect_existing(&context, global).await?;
         let now = inspection.preview.clock.now();
         inspection.observe_api(&context).await;
@@ -300,7 +300,7 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
         let diagnoses =
             ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, None).await;
         Ok(format!("{:#}", status_json(&ClusterView { diagnoses: &diagnoses, ..cluster }, now)))
-    });
+    };
     let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
     let path = out.unwrap_or_else(|| format!("{}-support-{time}.tar.gz", context.blueprint.name).into());
 

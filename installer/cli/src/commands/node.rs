@@ -37,13 +37,13 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     };
 
     match args {
-        Node::List(filter) => Box::pin(super::inspect::get(ListKind::Nodes, filter, global)).await,
+        Node::List(filter) => super::inspect::get(ListKind::Nodes, filter, global).await,
         Node::Ssh { node, command, .. } => ssh(&load_quietly(global)?, node, command).await,
         Node::Logs { node, component, follow, lines, .. } => {
             logs(node, component.as_deref(), *lines, *follow, global).await
         }
         Node::Console(args) => machine::console(args, global).await,
-        Node::Power(args) => Box::pin(machine::power(args, global)).await,
+        Node::Power(args) => machine::power(args, global).await,
         Node::Cordon { cordon: args, dry_run } => {
             let options = options(&args.node, Availability::Cordoned, &args.reason)?;
             set_availability(&options, Terminal::approving(global, (*dry_run).into())).await
@@ -57,7 +57,7 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             let options = options(node, Availability::Active, &None)?;
             set_availability(&options, Terminal::approving(global, (*dry_run).into())).await
         }
-        Node::Replace(args) => Box::pin(replace(args, global)).await,
+        Node::Replace(args) => replace(args, global).await,
     }
 }
 

@@ -154,7 +154,7 @@ impl Feeds {
                 snapshot.status(diagnoses, &self.worker.blueprint.to_string_lossy())
             }
             Topic::Diagnoses => {
-                let diagnoses = Box::pin(documents::diagnoses(context, viewer)).await?;
+                let diagnoses = documents::diagnoses(context, viewer).await?;
                 self.diagnoses.send_replace(diagnoses.clone());
                 json!(diagnoses)
             }

@@ -84,7 +84,7 @@ impl AdminRouter {
         let mut tunnel = None;
         if !matches!(timeout(CONNECT_TIMEOUT, select_ok(probes)).await, Ok(Ok(_))) {
             let port = routers[0].1.port();
-            let access = Box::pin(NodeAccess::observe(context)).await?;
+            let access = NodeAccess::observe(context).await?;
             let (name, session) = access.master_serving(port).await?;
             let forward = LocalForward::open(session, port).await?;
             routers = vec![(node_dns(name), forward.address)];

@@ -201,7 +201,7 @@ async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Fai
         let output = session.check(&command, PROBE, &Limits::time_limit(time_limit)).await.map_err(failed)?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    tokio::time::timeout(time_limit, Box::pin(run)).await.unwrap_or_else(|_| {
+    tokio::time::timeout(time_limit, run).await.unwrap_or_else(|_| {
         let message = format!("{} did not respond within {} seconds", endpoint.address, time_limit.as_secs());
         Err(Failure::transient(message)
             .with_hint("check that the machine is running, and that no firewall drops the packets"))

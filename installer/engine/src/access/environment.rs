@@ -158,7 +158,7 @@ pub(crate) async fn pin_artifacts(
 
     for (architecture, mut sources) in platform.variant_sources(&record.pins)? {
         let mut variants = record.pins.variants(architecture);
-        Box::pin(pin_upstream_variants(platform, &record.pins, &sources, &mut variants)).await?;
+        pin_upstream_variants(platform, &record.pins, &sources, &mut variants).await?;
         for (name, spec) in &mut sources {
             spec.release.clone_from(&record.pins.components[name].release);
         }
@@ -166,10 +166,10 @@ pub(crate) async fn pin_artifacts(
         let mut packaged = unpinned(&sources, &variants);
         packaged.retain(|_, spec| spec.is_deb());
         if !packaged.is_empty() {
-            let newest = Box::pin(fetcher.resolve_newest(packaged, &BTreeSet::new())).await?;
+            let newest = fetcher.resolve_newest(packaged, &BTreeSet::new()).await?;
             variants.components.extend(newest);
         }
-        Box::pin(fetcher.pin(&sources, &mut variants, unneeded)).await?;
+        fetcher.pin(&sources, &mut variants, unneeded).await?;
         record.pins.set_variants(variants);
     }
     Ok(())

@@ -63,7 +63,7 @@ pub(crate) async fn observe_api(
         resolve_urls(&mut releases, desired, observed);
         Ok::<_, Error>(ObservedApi::Answered { nodes, releases, refusals: Vec::new() })
     };
-    within(API_TIMEOUT, Box::pin(read)).await.unwrap_or_else(|error| ObservedApi::Failed(error.summary()))
+    within(API_TIMEOUT, read).await.unwrap_or_else(|error| ObservedApi::Failed(error.summary()))
 }
 
 /// Repeats the pod probe on all nodes, because a release may have broken pod admission or the pod network. Returns when
@@ -138,7 +138,7 @@ pub(crate) async fn await_health(
 
         if announced.replace(error.class) != Some(error.class) {
             if error.class == ErrorClass::Software
-                && let Some(lost) = Box::pin(lost_data_error(context, &awaited)).await
+                && let Some(lost) = lost_data_error(context, &awaited).await
             {
                 return (api, Some(lost));
             }

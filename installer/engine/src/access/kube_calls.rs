@@ -171,7 +171,7 @@ pub(crate) fn pipe_backup_command(
     let relay = async move {
         let command = format!("exec {} backup {subcommand}", castrum_kube());
         let command = session.as_root(&command).with_class(ErrorClass::Other)?;
-        let started = Box::pin(session.exec_streaming(&command, Stdin::reader(stdin))).await;
+        let started = session.exec_streaming(&command, Stdin::reader(stdin)).await;
         let mut output = started.with_class(ErrorClass::Other)?;
 
         let mut stderr = String::new();

@@ -101,8 +101,7 @@ pub async fn issue_kubeconfig(
         (server.to_owned(), None)
     } else {
         let probe = Probe { ca: &ca, identity: &identity };
-        let (address, is_reachable) =
-            Box::pin(find_server(context, &record, &probe, options.reuse_server)).await?;
+        let (address, is_reachable) = find_server(context, &record, &probe, options.reuse_server).await?;
         let unreachable = (!is_reachable).then(|| unreachable_error(&context.blueprint, &address));
         (format!("https://{address}"), unreachable)
     };
@@ -233,7 +232,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
     let version = context.platform().pinned_version(&pins).unwrap_or(&context.stack.version);
     let platform = OperatorPlatform::CURRENT;
     if platform != OperatorPlatform::Linux(pins.architecture) {
-        let installed = Box::pin(Tool::Kubectl.install(&cache, version, platform, &choice.mirrors)).await;
+        let installed = Tool::Kubectl.install(&cache, version, platform, &choice.mirrors).await;
         return installed.map_err(|error| Error {
             message: "failed to download kubectl".to_owned(),
             ..PinError::from(error).into()
@@ -246,7 +245,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
         sources.retain(|name, _| *name == kubectl);
         let events = fetch_events(notifier);
         let fetcher = Fetcher::new(&context.blueprint, &cache, &events);
-        Box::pin(fetcher.bundle_missing(&sources, &mut pins, &BTreeSet::new())).await?;
+        fetcher.bundle_missing(&sources, &mut pins, &BTreeSet::new()).await?;
     }
     cache.program(&bundle.digest, "bin/kubectl").with_class(ErrorClass::Other)
 }

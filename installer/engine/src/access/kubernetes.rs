@@ -38,7 +38,7 @@ pub(crate) const SIMULATED_RELEASES_FILE: &str = "releases.json";
 /// Connects to whatever runs the cluster's releases.
 pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, Error> {
     if context.environment().has_machines() {
-        return Ok(Box::new(Box::pin(kubernetes(context)).await?));
+        return Ok(Box::new(kubernetes(context).await?));
     }
     let nodes =
         declared_nodes(&context.blueprint, &context.existing_record()?).into_iter().filter_map(|node| {
@@ -54,7 +54,7 @@ pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, E
 
 /// Connects to the Kubernetes API directly, or else through SSH to a master, as for masters behind a bastion.
 pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
-    Box::pin(connect(context, None)).await
+    connect(context, None).await
 }
 
 /// Connects to the API server of each existing master.
@@ -66,7 +66,7 @@ pub(crate) async fn every_api_server(
     for (name, _) in
         access.desired.masters().filter(|(_, node)| access.observed.machine(&node.machine).is_some())
     {
-        let cluster = Box::pin(async { connect(context, Some(access.session(name).await?)).await });
+        let cluster = async { connect(context, Some(access.session(name).await?)).await };
         servers.push((name.clone(), cluster.await));
     }
     Ok(servers)

@@ -184,7 +184,7 @@ pub(crate) async fn follow_moved_hosts(
     record: Option<&mut ClusterRecord>,
 ) -> Result<Vec<MovedHost>, Error> {
     let Some(record) = record else { return Ok(Vec::new()) };
-    let (moved, warnings) = Box::pin(find_moved_hosts(context, record)).await?;
+    let (moved, warnings) = find_moved_hosts(context, record).await?;
     for warning in &warnings {
         notifier.note(warning);
     }

@@ -34,7 +34,7 @@ pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<S
         found.extend(health::cluster_faults(&cluster.client).await?);
         Ok::<_, Error>(())
     };
-    let outcome = within(TIMEOUT, Box::pin(read)).await;
+    let outcome = within(TIMEOUT, read).await;
     if let Err(error) = outcome {
         found.push(format!("the cluster's objects were not all checked: {}", error.summary()));
     }

@@ -45,7 +45,7 @@ pub(crate) async fn resolve_for_apply(
     let before = pins.clone();
     let version = exact_version(platform, &platform.stack_version(pins)?, pins).await?;
     platform.pin_stack(pins, &version);
-    Box::pin(resolve(platform, &before, pins, None)).await
+    resolve(platform, &before, pins, None).await
 }
 
 /// Returns new pins for the upstream components, for the version of the stack in `next`. `upgraded` has the components

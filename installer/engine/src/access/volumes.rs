@@ -47,11 +47,11 @@ pub(crate) fn ready_timeout(blueprint: &Blueprint) -> Duration {
 
 pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> Result<StorageReport, Error> {
     context.require_machines("have no files in their volumes")?;
-    Box::pin(call_any_master(context, query)).await
+    call_any_master(context, query).await
 }
 
 pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Error> {
-    Ok(volume_moves::list(&Box::pin(kubernetes(context)).await?.client).await?)
+    Ok(volume_moves::list(&kubernetes(context).await?.client).await?)
 }
 
 pub(crate) fn volume_of<'a>(storage: &'a StorageReport, claim: &ClaimName) -> Option<&'a LocalVolume> {
@@ -81,7 +81,7 @@ pub(crate) async fn reassign_misplaced(
     notifier: &dyn Notifier,
     storage: &StorageReport,
 ) -> Result<(), Error> {
-    let cluster = Box::pin(kubernetes(context)).await?;
+    let cluster = kubernetes(context).await?;
     for (volume, node) in misplaced(storage) {
         volume_moves::reassign(&cluster.client, &volume.name, node).await?;
         notifier.note(&format!("{}: assigned to {node}, which has its data\n", volume.display_name()));
@@ -135,7 +135,7 @@ impl Mover<'_> {
             timeout_seconds: stop_seconds(&self.context.blueprint),
         };
         (self.report)(&format!("moving {planned}"));
-        let created = volume_moves::create(&Box::pin(kubernetes(self.context)).await?.client, &spec).await?;
+        let created = volume_moves::create(&kubernetes(self.context).await?.client, &spec).await?;
         self.finish(created, &planned.subject()).await
     }
 
@@ -150,7 +150,7 @@ impl Mover<'_> {
     /// Waits until a move has ended, and returns the cause if it has failed. `subject` names the volumes in messages.
     pub(crate) async fn wait(&self, mut current: VolumeMove, subject: &str) -> Result<Option<String>, Error> {
         let timeout = ready_timeout(&self.context.blueprint);
-        let mut cluster = Box::pin(kubernetes(self.context)).await?;
+        let mut cluster = kubernetes(self.context).await?;
         let mut deadline = Instant::now() + timeout;
         let mut reported = String::new();
         loop {
@@ -191,7 +191,7 @@ impl Mover<'_> {
                 // The master may have restarted, or the certificate may have expired.
                 Err(error) => {
                     activity = error.message;
-                    cluster = Box::pin(kubernetes(self.context)).await.unwrap_or(cluster);
+                    cluster = kubernetes(self.context).await.unwrap_or(cluster);
                 }
             }
             if Instant::now() > deadline {

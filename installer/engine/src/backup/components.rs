@@ -35,7 +35,7 @@ pub(crate) struct Snapshotter<'a> {
 
 impl<'a> Snapshotter<'a> {
     pub(crate) async fn observe(context: &Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
-        let current = Box::pin(preview(context, notifier, Some(context.existing_record()?))).await?;
+        let current = preview(context, notifier, Some(context.existing_record()?)).await?;
         Self::new(context, notifier, &current)
     }
 
@@ -59,11 +59,11 @@ impl<'a> Snapshotter<'a> {
         component: &ComponentName,
         reason: BackupReason,
     ) -> Result<Backup, Error> {
-        let master = Box::pin(self.connect(component)).await?;
+        let master = self.connect(component).await?;
         let node = master.runner.node;
         self.notifier.note(&format!("{component}: taking a snapshot on {node}, and verifying it\n"));
 
-        Ok(Box::pin(snapshot::take(store, &master, self.origin(component, node, reason))).await?)
+        Ok(snapshot::take(store, &master, self.origin(component, node, reason)).await?)
     }
 
     /// Takes a snapshot from the files on `node`. The inner error says why the scripts cannot use those files.
@@ -82,12 +82,10 @@ impl<'a> Snapshotter<'a> {
                 .hint("keep it in the blueprint, and check its site with `castrum status`")
         })?;
         let failed = |failure| Error::from_failure(&format!("failed to connect to {node}: "), failure);
-        let session = Box::pin(self.fleet.session(&endpoint)).await.map_err(failed)?;
+        let session = self.fleet.session(&endpoint).await.map_err(failed)?;
         let master = self.scripts(ScriptRunner { session, node, component }, ScriptKind::Salvage)?;
 
-        match Box::pin(snapshot::take(store, &master, self.origin(component, node, BackupReason::Request)))
-            .await
-        {
+        match snapshot::take(store, &master, self.origin(component, node, BackupReason::Request)).await {
             Err(castrum_backup::Error::ScriptFailed { message, .. }) => Ok(Err(message)),
             taken => Ok(Ok(taken?)),
         }
@@ -110,9 +108,9 @@ impl<'a> Snapshotter<'a> {
         component: &ComponentName,
         backup: &Backup,
     ) -> Result<Backup, Error> {
-        let master = Box::pin(self.connect(component)).await?;
+        let master = self.connect(component).await?;
         self.notifier.note(&format!("{component}: verifying {} on {}\n", backup.name, master.runner.node));
-        Ok(Box::pin(snapshot::verify(store, &master, backup)).await?)
+        Ok(snapshot::verify(store, &master, backup).await?)
     }
 
     /// Connects to the first reachable master on which the component is healthy.
@@ -170,7 +168,7 @@ impl Scripts for SshScripts<'_> {
             Script::Verify => &self.verify,
         };
         let started = self.runner.start(script.name(), text, &[], script.suffix(), Stdin::pieces(stdin));
-        let mut output = Box::pin(started).await.map_err(|error| classify(&error))?;
+        let mut output = started.await.map_err(|error| classify(&error))?;
 
         while let Some(bytes) = output.next().await.map_err(|error| classify(&error))? {
             // A receiver that has given up reports its own error.

@@ -32,7 +32,7 @@ pub struct BackupHealth {
 
 impl BackupHealth {
     pub(crate) async fn observe(context: &Context) -> Self {
-        match within(TIMEOUT, Box::pin(status(context))).await {
+        match within(TIMEOUT, status(context)).await {
             Ok(reported) => Self::new(declared_bucket(context), reported, castrum_backup::now()),
             Err(error) => Self::unknown(context, error.summary()),
         }

@@ -55,7 +55,7 @@ impl BackupRunner<'_> {
         };
         let name = format!("{verb}-{:08x}", u32::from_be_bytes(random_bytes()?));
         let spec = JobSpec {
-            store: Box::pin(self.job_store(&cluster.client)).await?,
+            store: self.job_store(&cluster.client).await?,
             task,
             timeout_seconds: stop_seconds(blueprint).max(blueprint.limits.ready_seconds),
         };
@@ -65,7 +65,7 @@ impl BackupRunner<'_> {
             return Err(Error::new(ErrorClass::Platform, "the cluster has no backup controller")
                 .hint("run `castrum apply`, so that the masters run this version of Castrum"));
         }
-        let ended = Box::pin(self.follow(&name, spec.store == JobStore::Attached)).await;
+        let ended = self.follow(&name, spec.store == JobStore::Attached).await;
         self.current_job.set(None);
         ended
     }
@@ -90,7 +90,7 @@ impl BackupRunner<'_> {
         loop {
             // A slow master gets fewer requests.
             let asked_at = Instant::now();
-            let observed = Box::pin(observe(&cluster.client, name)).await;
+            let observed = observe(&cluster.client, name).await;
             let pause = (asked_at.elapsed() * 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
 
             let mut api_error = None;
@@ -128,11 +128,11 @@ impl BackupRunner<'_> {
                 let error = error.hint(
                     "see `castrum status` and `castrum node logs MASTER backup`, or run `castrum apply`",
                 );
-                Box::pin(self.abandon_job()).await;
+                self.abandon_job().await;
                 return Err(Error { class: ErrorClass::TimedOut, ..error });
             }
             if serves_store && let Some(Leader { node, .. }) = &leader {
-                Box::pin(self.keep_attached(&mut server, node, name)).await;
+                self.keep_attached(&mut server, node, name).await;
             }
             sleep(pause).await;
         }
@@ -149,7 +149,7 @@ impl BackupRunner<'_> {
             return;
         }
 
-        let (task, error) = match Box::pin(self.attach(leader, job)).await {
+        let (task, error) = match self.attach(leader, job).await {
             Ok(task) => (task, server.error.take()),
             Err(error) => (JoinSet::new(), Some(error)),
         };
@@ -168,7 +168,7 @@ impl BackupRunner<'_> {
         };
         let line = serde_json::to_string(&attachment).with_class(ErrorClass::Other)? + "\n";
 
-        let session = Box::pin(node_session(self.context, master)).await?;
+        let session = node_session(self.context, master).await?;
         let (mut stream, relay) = pipe_backup_command(session, master.clone(), "attach");
         stream.write_all(line.as_bytes()).await.with_class(ErrorClass::Other)?;
 
@@ -193,7 +193,7 @@ impl BackupRunner<'_> {
         }
 
         tokio::select! {
-            () = Box::pin(self.abandon_job()) => {}
+            () = self.abandon_job() => {}
             () = cancel.wait_for_force() => {}
         }
         Err(Error::new(ErrorClass::Interrupted, "interrupted"))
@@ -214,7 +214,7 @@ impl BackupRunner<'_> {
             Ok::<_, Error>(is_safe)
         };
 
-        if matches!(timeout(REQUEST_TIMEOUT, Box::pin(cancel)).await, Ok(Ok(true))) {
+        if matches!(timeout(REQUEST_TIMEOUT, cancel).await, Ok(Ok(true))) {
             self.notifier.note(&format!("the job {name} was cancelled\n"));
         } else {
             self.notifier.note(&format!(
@@ -228,7 +228,7 @@ impl BackupRunner<'_> {
 async fn observe(client: &Client, job: &str) -> Result<(Option<BackupJob>, Option<Leader>), Error> {
     let read = async { Ok::<_, Error>((backups::job(client, job).await?, backups::leader(client).await?)) };
     let timed_out = |_| Error::new(ErrorClass::TimedOut, "the Kubernetes API does not answer");
-    timeout(REQUEST_TIMEOUT, Box::pin(read)).await.map_err(timed_out)?
+    timeout(REQUEST_TIMEOUT, read).await.map_err(timed_out)?
 }
 
 /// One line for each thing that has happened since `before`. The command's error has the causes of failures.

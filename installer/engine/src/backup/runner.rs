@@ -70,7 +70,7 @@ impl<'a> BackupRunner<'a> {
         notifier: &'a dyn Notifier,
         source: &BackupSource,
     ) -> Result<Self, Error> {
-        let open = Box::pin(OpenStore::open(context, source)).await?;
+        let open = OpenStore::open(context, source).await?;
         Ok(Self { context, notifier, open, current_job: Cell::default() })
     }
 
@@ -104,8 +104,8 @@ impl<'a> BackupRunner<'a> {
             Selection::Claims(claims) => (Vec::new(), Some(claims)),
             Selection::Named { components, claims } => (components, Some(claims)),
         };
-        let masters = Box::pin(Snapshotter::observe(context, notifier)).await?;
-        Box::pin(write_recovery_files(context, notifier, self.store())).await?;
+        let masters = Snapshotter::observe(context, notifier).await?;
+        write_recovery_files(context, notifier, self.store()).await?;
 
         let mut outcomes = Outcomes::default();
         for component in &components {
@@ -129,10 +129,10 @@ impl<'a> BackupRunner<'a> {
                 continue;
             };
             let test = async {
-                let masters = Box::pin(Snapshotter::observe(self.context, self.notifier)).await?;
+                let masters = Snapshotter::observe(self.context, self.notifier).await?;
                 masters.verify(self.store(), &snapshot.component, backup).await
             };
-            outcomes.push(Box::pin(test).await.map_err(|error| error.context(backup.name.as_str())));
+            outcomes.push(test.await.map_err(|error| error.context(backup.name.as_str())));
         }
         if !names.is_empty() {
             self.delegate(JobTask::Verify { backups: names }, &mut outcomes).await;
@@ -150,7 +150,7 @@ impl<'a> BackupRunner<'a> {
 
         if !outcomes.backups.is_empty() {
             let write = async { write_recovery_files(self.context, self.notifier, &self.own_store()?).await };
-            if let Err(error) = Box::pin(write).await {
+            if let Err(error) = write.await {
                 self.notifier.note(&format!("warning: the keyring was not stored: {}\n", error.summary()));
             }
         }
@@ -159,7 +159,7 @@ impl<'a> BackupRunner<'a> {
 
     /// Restores the claims that were backed up together in one job, and all others independently.
     pub(crate) async fn restore_lost(&self, items: Vec<RestoreItem>) -> Result<(), Error> {
-        let restored = Box::pin(self.await_restores()).await?;
+        let restored = self.await_restores().await?;
         let listing = self.store().list().await?;
 
         let mut groups = Vec::new();
@@ -181,7 +181,7 @@ impl<'a> BackupRunner<'a> {
         // since it was found to be lost is saved.
         let mut outcomes = Outcomes::default();
         for group in by_instant.into_values().chain(groups) {
-            outcomes.failures.extend(Box::pin(self.restore(group, true)).await.failures);
+            outcomes.failures.extend(self.restore(group, true).await.failures);
         }
         let result = outcomes.into_result("some data was not restored");
         result.map(drop).map_err(|error| Error { class: ErrorClass::Partial, ..error })
@@ -195,7 +195,7 @@ impl<'a> BackupRunner<'a> {
         let mut restored = BTreeSet::new();
         for job in jobs {
             self.notifier.note(&format!("waiting for the earlier job {}\n", job.name()));
-            let Ok(ended) = Box::pin(self.follow(job.name(), false)).await else { continue };
+            let Ok(ended) = self.follow(job.name(), false).await else { continue };
             if ended.status.stage == JobStage::Succeeded {
                 restored.extend(ended.status.results.into_iter().map(|result| result.subject));
             }
@@ -231,9 +231,9 @@ impl<'a> BackupRunner<'a> {
     async fn delegate(&self, task: JobTask, outcomes: &mut Outcomes) -> Vec<Outcome> {
         let run = async {
             require_volume_backups(self.context)?;
-            Ok::<_, Error>((self.own_store()?, Box::pin(self.run_job(task)).await?))
+            Ok::<_, Error>((self.own_store()?, self.run_job(task).await?))
         };
-        let (store, job) = match Box::pin(run).await {
+        let (store, job) = match run.await {
             Ok(ended) => ended,
             Err(error) => {
                 outcomes.failures.push(error);
@@ -245,7 +245,7 @@ impl<'a> BackupRunner<'a> {
         let results: Vec<_> = job.status.results.into_iter().map(|result| result.outcome).collect();
         for result in &results {
             if let Outcome::Created { backup } | Outcome::Tested { backup } = result {
-                outcomes.push(Box::pin(store.get(backup)).await.map_err(Error::from));
+                outcomes.push(store.get(backup).await.map_err(Error::from));
             }
         }
         results

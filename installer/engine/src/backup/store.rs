@@ -44,7 +44,7 @@ impl BackupSource {
 
     pub(crate) async fn storage(&self, context: &Context) -> Result<Arc<dyn Storage>, Error> {
         match (&self.node, &self.directory) {
-            (Some(master), _) => Box::pin(master_storage(context, master)).await,
+            (Some(master), _) => master_storage(context, master).await,
             (None, Some(directory)) => Ok(storage::directory(directory)),
             (None, None) => default_storage(context),
         }
@@ -140,7 +140,7 @@ async fn master_storage(context: &Context, master: &NodeName) -> Result<Arc<dyn 
             .hint("name a master of a cluster with the Kubernetes stack"));
     }
 
-    let session = Box::pin(access.session(master)).await?;
+    let session = access.session(master).await?;
     // The command, and with it the task, ends when the storage is dropped.
     let (stream, relay) = pipe_backup_command(session, master.clone(), "serve-local");
     let relay = tokio::spawn(relay);

@@ -52,7 +52,7 @@ pub(super) async fn plan_data_changes(
     plan.losses.clone_from(&software.lost_fields);
     let mut paths = preview.removals();
     paths.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
-    Box::pin(refuse_stranded_claims(context, desired, &paths)).await?;
+    refuse_stranded_claims(context, desired, &paths).await?;
 
     let mut drained = drained_nodes(desired, forecast, deployed_versions);
     drained.extend(paths.iter().filter_map(ResourcePath::node));

@@ -94,7 +94,7 @@ pub(crate) async fn committed_pins(platform: PlatformSpec<'_>, pins: &Pins) -> R
     platform.pin_stack(&mut next, &version);
 
     let mut resolved = changed_archives(&platform.bundle_sources(&next)?, &next);
-    resolved.extend(Box::pin(upstream::resolve(platform, pins, &next, None)).await?);
+    resolved.extend(upstream::resolve(platform, pins, &next, None).await?);
     upgrade_pins(&mut next, resolved);
     next.previous_version = pins.emulated_version().map(str::to_owned);
     Ok(next)

@@ -48,7 +48,7 @@ impl Evacuator<'_> {
                     cancel: self.cancel,
                     report: &|line| progress.report(line),
                 };
-                let evacuated = Box::pin(self.evacuate(&mover, &node, &begun)).await;
+                let evacuated = self.evacuate(&mover, &node, &begun).await;
                 let _ = outcome.send(evacuated.map_err(|error| step_failure(&error)));
             }
         }

@@ -87,15 +87,14 @@ impl<'a> ApprovedPlan<'a> {
         let context = operation.context;
 
         let Plan { intent, report, .. } = &mut plan;
-        Box::pin(back_up_before_loss(context, operation.frontend, &mut report.data_loss)).await?;
+        back_up_before_loss(context, operation.frontend, &mut report.data_loss).await?;
         if let Some(edit) = intent.edit {
             write_edit(&context.project, edit)?;
         }
         intent.next =
-            Box::pin(back_up_before_irreversible(context, operation.frontend, intent.next.take(), report))
-                .await?;
-        let (mut engine, desired, record) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
-        Box::pin(bucket::store_keyring_before_run(&plan, operation.frontend)).await?;
+            back_up_before_irreversible(context, operation.frontend, intent.next.take(), report).await?;
+        let (mut engine, desired, record) = start(operation, &approval, &mut plan, images).await?;
+        bucket::store_keyring_before_run(&plan, operation.frontend).await?;
 
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
@@ -123,8 +122,8 @@ impl<'a> ApprovedPlan<'a> {
         let result = tokio::select! {
             biased;
             result = Box::pin(execution.run(desired.clone(), record)) => result,
-            never = Box::pin(guard_deletions(context, &desired, &report, deletions, &deleted)) => match never {},
-            never = Box::pin(evacuator.serve(evacuations)) => match never {},
+            never = guard_deletions(context, &desired, &report, deletions, &deleted) => match never {},
+            never = evacuator.serve(evacuations) => match never {},
         };
 
         // A failed run may have changed the keyring too. But a forced exit must not wait, and a stale copy must not be stored.
@@ -168,12 +167,12 @@ impl Execution<'_> {
         let context = operation.context;
 
         let taint = taint_stopped_nodes(operation, &engine.sites, &desired, &plan.observed);
-        operation.run(engine, Box::pin(taint)).await?;
+        operation.run(engine, taint).await?;
 
         let early = self.early_scope(&desired);
         let mut errors = Vec::new();
         if let Some(scope) = early {
-            errors = operation.run(engine, Box::pin(self.change_releases(scope))).await?;
+            errors = operation.run(engine, self.change_releases(scope)).await?;
         }
 
         let mut outcome = operation.run(engine, engine.converge(desired.clone())).await??;
@@ -185,7 +184,7 @@ impl Execution<'_> {
         let is_converged = failure.is_none();
         let mut restored = Ok(());
         if is_converged || failure == Some(ErrorClass::Partial) {
-            restored = self.unless_cancelled(Box::pin(self.resume_backups_and_restore(is_converged))).await?;
+            restored = self.unless_cancelled(self.resume_backups_and_restore(is_converged)).await?;
         }
 
         let mut crashes = CrashLoopWatch::new(engine, &desired);
@@ -196,7 +195,7 @@ impl Execution<'_> {
             let has_halted =
                 early.is_none() && plan.has_steps() && !matches!(failure, None | Some(ErrorClass::Partial));
             let scope = if has_halted { ReleaseScope::Uninstalls } else { ReleaseScope::All };
-            let releases = crashes.during(&mut outcome.observed, Box::pin(self.change_releases(scope)));
+            let releases = crashes.during(&mut outcome.observed, self.change_releases(scope));
             errors = operation.run(engine, releases).await?;
         }
         let has_deployed =
@@ -227,7 +226,7 @@ impl Execution<'_> {
 
         if is_converged && self.requires_health && upgrade::is_pending(context, &desired.state) {
             let backup = upgrade::finish(context, operation.frontend, plan.data_loss.skips_backup);
-            if let Err(error) = self.unless_cancelled(Box::pin(backup)).await? {
+            if let Err(error) = self.unless_cancelled(backup).await? {
                 failure.get_or_insert(ErrorClass::Software);
                 errors.push(error);
             }
@@ -293,7 +292,7 @@ impl Execution<'_> {
     /// Lets the masters take backups again after a restore of etcd, and restores the lost claims of the plan.
     async fn resume_backups_and_restore(&self, is_converged: bool) -> Result<(), Error> {
         let Operation { context, frontend, .. } = *self.operation;
-        if let Err(error) = Box::pin(publish_epoch(context)).await {
+        if let Err(error) = publish_epoch(context).await {
             frontend.note(&format!(
                 "warning: the masters may take no backups until the next `castrum apply`: {}\n",
                 error.summary()
@@ -302,7 +301,7 @@ impl Execution<'_> {
 
         // A node that has failed in this run will not report its volumes.
         let timeout = if is_converged { ready_timeout(&context.blueprint) } else { Duration::ZERO };
-        Box::pin(restore_claims(context, frontend, &self.plan.data_loss.claims, timeout)).await
+        restore_claims(context, frontend, &self.plan.data_loss.claims, timeout).await
     }
 
     /// The releases to change before the platform. A release can be the reason why the platform is unhealthy, for example
@@ -334,7 +333,7 @@ impl Execution<'_> {
         }
 
         let scope = if errors.is_empty() { scope } else { ReleaseScope::Uninstalls };
-        let failures = Box::pin(software.apply(operation, engine, plan, scope, self.is_unattended)).await;
+        let failures = software.apply(operation, engine, plan, scope, self.is_unattended).await;
         errors.extend(failures.unwrap_or_else(|error| vec![error]));
         errors
     }
@@ -384,7 +383,7 @@ async fn start(
     update_keyring_file(context, &record, intent.goal, kept_passwords)?;
     pin_secrets(context, &mut record.pins)?;
     if intent.goal != Goal::Restore {
-        Box::pin(adopt_epoch(context, preview, &mut record)).await?;
+        adopt_epoch(context, preview, &mut record).await?;
     }
     let trust = context.trust(&record.pins.cluster_id)?;
     let events = operation.start_run(&record.pins.cluster_id, &preview.clock)?;
@@ -412,7 +411,7 @@ async fn start(
         }
         Ok(())
     };
-    tokio::try_join!(Box::pin(node_images), Box::pin(downloads))?;
+    tokio::try_join!(node_images, downloads)?;
 
     let configs = context.platform().component_configs(&record);
     // Check the changes again, because the versions of newly pinned packages were unknown in the preview.

@@ -53,7 +53,7 @@ pub(crate) async fn taint_stopped_nodes(
         }
         Ok::<_, Error>(())
     };
-    if let Err(error) = within(TIMEOUT, Box::pin(taint)).await {
+    if let Err(error) = within(TIMEOUT, taint).await {
         frontend
             .note(&format!("warning: failed to mark stopped nodes as out of service: {}\n", error.summary()));
     }

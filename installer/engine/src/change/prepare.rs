@@ -69,7 +69,7 @@ pub(crate) async fn prepare<'a>(
         options.retry |= saved.retry;
         options.delete_volumes = saved.delete_volumes;
     }
-    Box::pin(follow_lock_file(context, notifier, &mut intent)).await?;
+    follow_lock_file(context, notifier, &mut intent).await?;
     let record = planned_record(context, notifier, &mut intent).await?;
 
     let mut software = None;
@@ -78,12 +78,12 @@ pub(crate) async fn prepare<'a>(
         software = Some(Software::load(context, pins).await?);
     }
 
-    let mut preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
+    let mut preview = observe(context, notifier, record.as_ref(), &intent).await?;
     let administrator_change = plan_keys(context, &mut preview, intent.goal)?;
     let mut report = preview.plan(notifier, context.platform(), &context.document, record.as_ref())?;
     let mut kept_passwords = BTreeSet::new();
     if let Some(software) = &software {
-        report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
+        report.software = software.plan(context, &preview, intent.options.delete_volumes).await?;
         if intent.goal.is_unattended() {
             report.software.postpone_changes_that_need_approval(&preview.desired.state);
         }
@@ -96,9 +96,9 @@ pub(crate) async fn prepare<'a>(
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
 
     report.data_loss.skips_backup = skips_backup;
-    Box::pin(plan_data_changes(context, &preview, &mut report)).await?;
+    plan_data_changes(context, &preview, &mut report).await?;
     let may_restore = intent.goal.requires_health() || intent.allows_restores;
-    Box::pin(plan_claims(context, notifier, &preview, &mut report, may_restore)).await?;
+    plan_claims(context, notifier, &preview, &mut report, may_restore).await?;
     if intent.goal.requires_health() && record.is_some() {
         bucket::warn_of_former_cluster(context, notifier, &preview).await;
     }
@@ -119,10 +119,10 @@ pub(crate) async fn prepare<'a>(
         }
     }
     if preview.may_have_api() {
-        Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
+        warn_of_refused_workloads(context, notifier, &report).await;
     }
     if let Some(record) = &record {
-        Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
+        review_minor_upgrade(context, notifier, &record.pins).await?;
     }
     Ok(Plan { context, intent, record, preview, software, kept_passwords, report })
 }
@@ -322,7 +322,7 @@ async fn observe(
     let mut current = record.cloned().map_or_else(|| context.record_or_new(), Ok)?;
     let upstream = resolve_for_apply(context.platform(), &mut current.pins).await?;
     current.pins.components.extend(upstream);
-    Box::pin(check_other_architectures(context.platform(), &current.pins)).await?;
+    check_other_architectures(context.platform(), &current.pins).await?;
     if record.is_some() {
         pin_secrets(context, &mut current.pins)?;
     }
@@ -341,7 +341,7 @@ async fn observe(
         engine.observe(&Desired { confirmed_lost: intent.confirmed_lost.clone(), ..desired.clone() }).await
     };
     let current = record.is_some().then_some(current);
-    let mut preview = Box::pin(preview_with(context, notifier, current, observe_sites)).await?;
+    let mut preview = preview_with(context, notifier, current, observe_sites).await?;
     preview.refuse_abandoned_machines(&context.project)?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
     if !intent.state_changes.contains(&StateChange::ClearMembers)

@@ -65,7 +65,7 @@ pub async fn plan_against_revision(
             let inputs = repository.base_inputs(inputs, &base, &head)?;
             AssumedCluster::of(&Context::in_checkout(&base, &inputs)?).await
         };
-        applied = Some(Box::pin(assume).await.map_err(|error| {
+        applied = Some(assume.await.map_err(|error| {
             let hint = format!("this happened while Castrum read the base revision `{revision}`");
             base.relabel_error(error).hint(hint)
         })?);
@@ -85,7 +85,7 @@ pub async fn plan_against_revision(
     let has_new_mirrors = context.blueprint.stack.mirrors != mirrors;
     context.blueprint.stack.mirrors = mirrors;
 
-    let planned = Box::pin(plan(&context, applied.as_ref(), frontend, delete_volumes)).await;
+    let planned = plan(&context, applied.as_ref(), frontend, delete_volumes).await;
     let report = planned.map_err(|error| head.relabel_error(error))?;
     let mut unchecked = unchecked(&context, applied.as_ref(), &report);
     if has_new_mirrors {
@@ -196,7 +196,7 @@ async fn plan(
     let age = if applied.is_some() { ClusterAge::Existing } else { ClusterAge::New };
     frontend.note(&platform.version_notes(&record, age));
 
-    let preview = Box::pin(observe(context, applied, &record, frontend)).await?;
+    let preview = observe(context, applied, &record, frontend).await?;
     let existing = applied.is_some().then_some(&record);
     refuse_fixed_settings(&context.blueprint, existing, &preview)?;
     preview.masters(existing)?;
@@ -269,7 +269,7 @@ async fn planned_record(
 
     let mut record = context.existing_record()?;
     select_emulation(context.platform(), &context.project, &mut record.pins)?;
-    Box::pin(review_minor_upgrade(context, frontend, &record.pins)).await?;
+    review_minor_upgrade(context, frontend, &record.pins).await?;
     refuse_renamed(&context.blueprint, Some(&record))?;
     record.begin_site_moves(&context.blueprint);
     Ok(record)

@@ -54,17 +54,17 @@ impl<'a> StartOver<'a> {
             return Ok(None);
         }
 
-        for host in Box::pin(find_moved_hosts(context, &record)).await?.0 {
+        for host in find_moved_hosts(context, &record).await?.0 {
             host.record(&mut record);
         }
-        let preview = Box::pin(preview(context, &Silent, Some(record.clone()))).await?;
+        let preview = preview(context, &Silent, Some(record.clone())).await?;
         if preview.newer_state.is_some() || !preview.observed.unobserved.is_empty() {
             return Ok(None);
         }
 
         let found = Self { context, record, preview };
-        let Some(obstacle) = Box::pin(found.find_obstacle()).await else { return Ok(None) };
-        if let Err(error) = Box::pin(found.require_unused()).await {
+        let Some(obstacle) = found.find_obstacle().await else { return Ok(None) };
+        if let Err(error) = found.require_unused().await {
             frontend.note(&format!(
                 "note: the first `apply` never finished, but Castrum does not start over: {}\n",
                 error.summary()
@@ -188,7 +188,7 @@ impl<'a> StartOver<'a> {
         preflight(&self.preview, operation.frontend).await?;
         let approval = approve_start_over(operation.frontend, &self.report())?;
         // The prompt may have been open for long.
-        Box::pin(self.require_unused()).await?;
+        self.require_unused().await?;
 
         let Self { context, record, preview } = self;
         let operation = operation.nested(context, "start-over");

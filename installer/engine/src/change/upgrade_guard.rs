@@ -56,7 +56,7 @@ impl UpgradeGuard {
             Error::new(ErrorClass::Health, format!("the rollback to {version} did not finish: {cause}"))
                 .hint("check `castrum status`, revert `stack.version`, and run `castrum apply`")
         };
-        let outcome = match Box::pin(self.roll_back(operation)).await {
+        let outcome = match self.roll_back(operation).await {
             Ok(undone) => {
                 result.record = undone.record;
                 match undone.run.failure {

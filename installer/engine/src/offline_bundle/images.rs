@@ -193,7 +193,8 @@ pub(super) async fn crane(spec: PlatformSpec<'_>, stack_version: &str) -> Result
     if !platform.runs_conda_packages()
         && let Some(version) = package.version("crane")
     {
-        return Box::pin(Tool::Crane.install(&cache()?, version, platform, &config.mirrors))
+        return Tool::Crane
+            .install(&cache()?, version, platform, &config.mirrors)
             .await
             .with_class(ErrorClass::Other);
     }

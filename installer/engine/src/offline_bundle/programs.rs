@@ -61,7 +61,7 @@ async fn pin_installed(
     sources.retain(|_, spec| spec.program().is_some());
     pin_agent(pins, fetcher.cache)?;
     pin_programs(&sources, pins, Some(fetcher.cache))?;
-    Box::pin(fetcher.bundle_missing(&sources, pins, &BTreeSet::new())).await
+    fetcher.bundle_missing(&sources, pins, &BTreeSet::new()).await
 }
 
 /// Lets this and later commands run the bundle's builds of Helm and kubectl, while the cache lacks those of this version.

@@ -165,9 +165,7 @@ pub async fn delete_image(
     parse_image(options.image)?;
     let registry = Registry::connect(context, frontend).await?;
 
-    let users = Box::pin(async {
-        Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.client, &Scope::All).await?)
-    });
+    let users = async { Ok::<_, Error>(image_users(&kubernetes(context).await?.client, &Scope::All).await?) };
     let deleted = approve_deletion(frontend, options, registry.list().await?, users).await?;
 
     if let Some(last) = deleted.last() {
@@ -187,11 +185,11 @@ pub async fn delete_image_as_user(
     // No push has the time 0, so this only checks the permission.
     port.delete(name, tag, 0).await?;
 
-    let users = Box::pin(async {
+    let users = async {
         let namespace = name.split_once('/').map_or("default", |(namespace, _)| namespace);
         let scope = access.including(namespace).scope(None).await?;
         Ok::<_, Error>(image_users(&access.client, &scope).await?)
-    });
+    };
     let deleted = approve_deletion(frontend, options, push_history(port.list().await?), users).await?;
 
     if let Some(last) = deleted.last() {

@@ -58,7 +58,7 @@ pub async fn blueprint_for_hosts(
             host_key: None,
             node_name: None,
         };
-        let mut host = Box::pin(SurveyedHost::read(&options, machine, trusts)).await?;
+        let mut host = SurveyedHost::read(&options, machine, trusts).await?;
         host.machine.public_address = sites::public_address(&host).await;
 
         if let Some(index) = hosts.iter().position(|other| other.identity == host.identity) {
@@ -68,7 +68,7 @@ pub async fn blueprint_for_hosts(
         hosts.push(host);
     }
 
-    let mirror = Box::pin(mirror_of_hosts(&options, &hosts)).await?;
+    let mirror = mirror_of_hosts(&options, &hosts).await?;
     compose(name, stack, hosts, mirror.as_deref())
 }
 
@@ -89,7 +89,7 @@ async fn mirror_of_hosts(options: &SshOptions, hosts: &[SurveyedHost]) -> Result
 /// Runs the preflight checks of a first `apply` for the blueprint `text`, as if it were at `path`.
 pub async fn check_new_blueprint(path: &Path, text: &str, notifier: &dyn Notifier) -> Result<(), Error> {
     let context = Context::from_bytes(path, text.as_bytes(), &VariableInputs::default())?;
-    let preview = Box::pin(preview(&context, notifier, None)).await?;
+    let preview = preview(&context, notifier, None).await?;
     preflight(&preview, notifier).await.map(drop)
 }
 

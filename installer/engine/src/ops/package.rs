@@ -226,7 +226,7 @@ pub async fn list_releases(context: &Context, notifier: &dyn Notifier) -> Result
 
     let mut releases = release_infos(&context.blueprint, observed);
     if needs_address {
-        let cluster = Box::pin(preview(context, notifier, context.record()?)).await?;
+        let cluster = preview(context, notifier, context.record()?).await?;
         resolve_urls(&mut releases, &cluster.desired, &cluster.observed);
     }
     Ok(releases)

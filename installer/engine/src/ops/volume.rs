@@ -148,7 +148,7 @@ pub async fn cancel_move(context: &Context, frontend: &dyn Frontend, name: &str)
         return Ok(false);
     };
     approve(frontend, Confirmation::Implied(&format!("This cancels the move of {name}.")))?;
-    volume_moves::cancel(&Box::pin(kubernetes(context)).await?.client, running.name()).await?;
+    volume_moves::cancel(&kubernetes(context).await?.client, running.name()).await?;
 
     let cancel = frontend.cancellation();
     let mover = Mover { context, cancel: &cancel, report: &|line| frontend.note(&format!("{line}\n")) };

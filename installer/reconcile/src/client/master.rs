@@ -229,12 +229,12 @@ impl MasterClient {
         let deadline = Instant::now() + self.connect_timeout;
         let stream = timeout_at(deadline, self.dial.dial()).await.map_err(timed_out)?;
         let stream = stream.map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
-        let session = match Box::pin(handshake(stream, deadline)).await {
+        let session = match handshake(stream, deadline).await {
             Ok(session) => session,
             Err(error) => {
                 let deadline = Instant::now() + self.connect_timeout;
                 let stream = timeout_at(deadline, self.dial.dial_fallback()).await.ok().flatten();
-                Box::pin(handshake(stream.ok_or(error)?, deadline)).await?
+                handshake(stream.ok_or(error)?, deadline).await?
             }
         };
 

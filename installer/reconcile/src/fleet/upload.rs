@@ -31,7 +31,7 @@ pub(super) async fn upload_blobs(
         if let Some(([own, default], name)) = shared.options.snapshots.get(&blob.digest) {
             // The project has the snapshot if the bucket was unreachable when the restore began.
             let store = if own.get(name).await.is_ok() { own } else { default };
-            Box::pin(put_snapshot(store, name, &session, blob)).await?;
+            put_snapshot(store, name, &session, blob).await?;
         } else {
             put(&session, blob, bundle(shared, blob).await?).await?;
         }

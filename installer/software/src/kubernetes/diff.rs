@@ -186,7 +186,7 @@ impl Comparison<'_> {
         if !deployment.frees_metrics_api || declared["kind"] != "APIService" {
             return false;
         }
-        let found = Box::pin(LiveObject::find(self.discovery, &self.change.namespace, declared)).await;
+        let found = LiveObject::find(self.discovery, &self.change.namespace, declared).await;
         matches!(found, Ok(Some(object)) if is_built_in_metrics_api(&object.live))
     }
 

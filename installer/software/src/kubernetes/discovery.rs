@@ -33,7 +33,7 @@ impl Discovery {
         if !versions.contains_key(api_version) {
             let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
             let wanted = GroupVersion::gv(&escape(group), &escape(version));
-            let served = optional(Box::pin(pinned_group(&self.client, &wanted)).await)?;
+            let served = optional(pinned_group(&self.client, &wanted).await)?;
             let resources = served.map(|served| served.versioned_resources(version));
             versions.insert(api_version.to_owned(), resources.unwrap_or_default());
         }

@@ -216,7 +216,7 @@ async fn read_pages(
         if limit > 1 {
             request.extensions_mut().insert(ResponseLimit(MAX_PAGE_BYTES));
         }
-        let text = Box::pin(client.request_text(request)).await;
+        let text = client.request_text(request).await;
         if text.as_ref().is_err_and(ResponseLimit::has_caused) {
             limit = limit.div_ceil(8);
             continue;
@@ -243,7 +243,7 @@ pub(super) async fn send(
     request: Result<http::Request<Vec<u8>>, request::Error>,
 ) -> Result<Option<Value>, Error> {
     let request = request.map_err(kube::Error::BuildRequest)?;
-    optional(Box::pin(client.request::<Value>(request)).await)
+    optional(client.request::<Value>(request).await)
 }
 
 /// Turns the status 404 into `None`. Unlike [`Api::get_opt`], this also covers a kind that the API does not serve.

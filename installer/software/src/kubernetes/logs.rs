@@ -19,7 +19,7 @@ pub async fn search(client: &Client, namespace: Option<&str>, query: &LogQuery) 
     let request =
         http::Request::get(format!("/apis/{GROUP}/{VERSION}/{resource}?{parameters}")).body(Vec::new());
 
-    match Box::pin(client.request(request.map_err(kube::Error::HttpError)?)).await {
+    match client.request(request.map_err(kube::Error::HttpError)?).await {
         Err(kube::Error::Api(status)) => {
             Err(Error::new(ErrorKind::Api, format!("cannot search the logs: {}", clean(&status.message))))
         }

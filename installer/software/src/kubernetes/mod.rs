@@ -141,8 +141,7 @@ impl Kubernetes {
             for workload in workloads {
                 namespaces.inspect(&self.client, workload, &mut release).await?;
             }
-            Box::pin(readiness::inspect(&self.client, revision, &live, &ready_services, &mut release))
-                .await?;
+            readiness::inspect(&self.client, revision, &live, &ready_services, &mut release).await?;
             if with_edits && release.is_trusted() && release.status == ReleaseStatus::Deployed {
                 release.edits = diff::manual_edits(&self.client, revision).await;
             }
@@ -213,7 +212,7 @@ impl Kubernetes {
         // Helm explains why a chart does not render.
         let has_claims = revision.objects.iter().any(|object| !growth::claims_in(object).is_empty());
         if has_claims && let Ok(next) = self.render(change, deployment).await {
-            Box::pin(growth::grow(&self.client, &mut revision, &next)).await?;
+            growth::grow(&self.client, &mut revision, &next).await?;
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Comparison<'_> {
             }
 
             let is_new = change.action == ObjectAction::Create;
-            let causes = Box::pin(self.rejection(declared, is_new, &deployment.release)).await?;
+            let causes = self.rejection(declared, is_new, &deployment.release).await?;
             let cause = causes.iter().map(|cause| without_objects(&secrets.redact(cause))).join("; ");
             let action = self.change.action.as_str();
             Some(clean(&format!("the API rejects {name}, so the {action} is likely to fail: {cause}")))
@@ -87,7 +87,7 @@ impl Comparison<'_> {
     }
 
     async fn failure_of(&self, request: http::Request<Vec<u8>>) -> Option<Status> {
-        match Box::pin(self.client.request::<Value>(request)).await {
+        match self.client.request::<Value>(request).await {
             Err(kube::Error::Api(status)) if INCONCLUSIVE.iter().all(|code| *code != status.code) => {
                 Some(*status)
             }

@@ -37,7 +37,7 @@ async fn fault_free_account(cluster: Cluster) -> String {
 /// Creates and destroys a cluster while the scenario's faults are active.
 async fn run_scenario(scenario: FaultScenario) {
     let FaultScenario { name: scenario, faults, limits, stale, mut cluster } = scenario;
-    let expected_account = Box::pin(fault_free_account(cluster.clone())).await;
+    let expected_account = fault_free_account(cluster.clone()).await;
     let emulator = Emulator::start();
     let before = emulator.account().await;
     let site = cluster.blueprint.sites.values_mut().next().unwrap();
@@ -47,7 +47,7 @@ async fn run_scenario(scenario: FaultScenario) {
     harness.emulator.settings(limits).await;
     harness.emulator.faults(faults).await;
     let began = Instant::now();
-    let apply = tokio::time::timeout(APPLY_TIMEOUT, Box::pin(harness.apply_until_converged()));
+    let apply = tokio::time::timeout(APPLY_TIMEOUT, harness.apply_until_converged());
     let (outcome, runs) = apply.await.expect("the runs end");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{scenario}: {:#?}", outcome.plan);
     let calls = harness.emulator.calls().await;

@@ -133,23 +133,23 @@ async fn check_partial_states(command: ClusterOperation) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn apply_converges_from_every_partial_state() {
-    Box::pin(check_partial_states(ClusterOperation::Apply)).await;
+    check_partial_states(ClusterOperation::Apply).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn scale_up_converges_from_every_partial_state() {
-    Box::pin(check_partial_states(ClusterOperation::Grow)).await;
+    check_partial_states(ClusterOperation::Grow).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn scale_down_converges_from_every_partial_state() {
-    Box::pin(check_partial_states(ClusterOperation::Shrink)).await;
+    check_partial_states(ClusterOperation::Shrink).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn destroy_converges_from_every_partial_state() {
-    Box::pin(check_partial_states(ClusterOperation::Destroy)).await;
+    check_partial_states(ClusterOperation::Destroy).await;
 }

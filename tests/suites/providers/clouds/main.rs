@@ -28,7 +28,7 @@ macro_rules! cloud_tests {
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $test() {
                     let account = castrum_tests::cloud::Account::start(castrum_tests::cloud::Cloud::$cloud).await;
-                    Box::pin(crate::$module::$test(&account)).await;
+                    crate::$module::$test(&account).await;
                 }
             )*
         }

@@ -46,7 +46,7 @@ async fn assert_no_orphans(account: &Account, fault: Fault, run: impl AsyncFn(Co
 
 pub async fn kills_leave_no_orphans(account: &Account) {
     const MAX_KILLS: usize = 500;
-    Box::pin(assert_no_orphans(account, Fault::HoldResponse, async |command, cluster| {
+    assert_no_orphans(account, Fault::HoldResponse, async |command, cluster| {
         for _ in 0..MAX_KILLS {
             tokio::select! {
                 () = command.run(cluster) => return,
@@ -56,13 +56,13 @@ pub async fn kills_leave_no_orphans(account: &Account) {
             account.proxy.release().await;
         }
         panic!("{command:?} still makes new calls after {MAX_KILLS} kills");
-    }))
+    })
     .await;
 }
 
 pub async fn lost_responses_leave_no_orphans(account: &Account) {
-    Box::pin(assert_no_orphans(account, Fault::LoseResponse, async |command, cluster| {
+    assert_no_orphans(account, Fault::LoseResponse, async |command, cluster| {
         command.run(cluster).await;
-    }))
+    })
     .await;
 }

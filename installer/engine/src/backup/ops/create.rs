@@ -44,7 +44,7 @@ pub async fn take_backups(
         .hint("set `backup.keep` in the blueprint, or write to a directory with `--to`"));
     }
 
-    let selection = Box::pin(select(context, options)).await?;
+    let selection = select(context, options).await?;
     let source = BackupSource { directory: options.directory.clone(), ..BackupSource::default() };
     let runner = BackupRunner::open(context, frontend, &source).await?;
     runner.store().check_epoch().await?;
@@ -55,14 +55,14 @@ pub async fn take_backups(
     approve(frontend, Confirmation::Implied(&sentence))?;
 
     let work = async {
-        let mut outcomes = Box::pin(runner.create(selection, BackupReason::Request)).await?;
+        let mut outcomes = runner.create(selection, BackupReason::Request).await?;
         if let Some(keep) = options.keep {
-            let pruned = Box::pin(prune(context, &runner, &outcomes.backups, keep)).await;
+            let pruned = prune(context, &runner, &outcomes.backups, keep).await;
             outcomes.failures.extend(pruned.err());
         }
         Ok(BackupList::new(runner.store(), outcomes, "failed to back up some data"))
     };
-    runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await
+    runner.until_cancelled(&frontend.cancellation(), work).await
 }
 
 async fn select(context: &Context, options: &BackupOptions) -> Result<Selection, Error> {
@@ -117,5 +117,5 @@ async fn prune(
     let mut surplus = expired(&runner.store().list().await?, retention, castrum_backup::now());
     surplus.retain(|backup| subjects.contains(&backup.subject()));
 
-    Box::pin(runner.delete(surplus)).await.into_result("failed to delete old backups").map(drop)
+    runner.delete(surplus).await.into_result("failed to delete old backups").map(drop)
 }

@@ -48,7 +48,7 @@ pub async fn delete_backups(
     approve(frontend, Confirmation::DeleteBackups(names))?;
 
     let work = async {
-        let mut outcomes = Box::pin(runner.delete(backups)).await;
+        let mut outcomes = runner.delete(backups).await;
         for entry in unreadable {
             match store.delete_by_name(&entry.name).await {
                 Ok(()) => frontend.note(&format!("removed: {}\n", entry.name)),
@@ -57,7 +57,7 @@ pub async fn delete_backups(
         }
         Ok(BackupList::new(store, outcomes, "some backups were not deleted"))
     };
-    runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await
+    runner.until_cancelled(&frontend.cancellation(), work).await
 }
 
 /// Cancels the job `name`, or else all that are unfinished or hold claims. Returns whether there was any.

@@ -29,7 +29,7 @@ pub async fn list_backups(context: &Context, source: &BackupSource) -> Result<Ba
     let Listing { backups, unreadable } = if listed.is_empty() {
         Listing::default()
     } else {
-        Box::pin(OpenStore::open(context, source)).await?.store.list().await?
+        OpenStore::open(context, source).await?.store.list().await?
     };
 
     let store = storage.location().to_owned();
@@ -58,17 +58,17 @@ pub async fn verify_backups(
     store.check_epoch().await?;
 
     let selected = if names.is_empty() {
-        Box::pin(newest_of_existing(context, store)).await?
+        newest_of_existing(context, store).await?
     } else {
         Outcomes { backups: find_by_name(store, names).await?, failures: Vec::new() }
     };
 
     let work = async {
-        let mut outcomes = Box::pin(runner.verify(&selected.backups)).await;
+        let mut outcomes = runner.verify(&selected.backups).await;
         outcomes.failures.extend(selected.failures);
         Ok(BackupList::new(store, outcomes, "some backups were not verified"))
     };
-    runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await
+    runner.until_cancelled(&frontend.cancellation(), work).await
 }
 
 /// Includes a `live` or failed backup, which a restore would pass over. A newer unreadable entry is a failure.
@@ -78,7 +78,7 @@ async fn newest_of_existing(context: &Context, store: &Store) -> Result<Outcomes
         components.map(|component| BackupSubject::Component { component }).collect();
     let listing = store.list().await?;
     if backs_up_volumes(context) {
-        let claims = Box::pin(claim_access::list(&kubernetes(context).await?.client)).await?;
+        let claims = claim_access::list(&kubernetes(context).await?.client).await?;
         subjects.extend(claims.iter().map(Claim::subject));
         subjects.insert(BackupSubject::Images);
     }

@@ -56,7 +56,7 @@ pub async fn restore(
     require_data(context)?;
     let operation = Operation::begin(context, frontend, "backup restore")?;
     if !frontend.is_dry_run() {
-        Box::pin(fetch_keyring(context, frontend, &options.source)).await?;
+        fetch_keyring(context, frontend, &options.source).await?;
     }
     let runner = BackupRunner::open(context, frontend, &options.source).await?;
     let store = runner.store();
@@ -64,13 +64,11 @@ pub async fn restore(
 
     let backups = match &options.selection {
         RestoreSelection::Backups(names) => choose_named(frontend, store, names).await?,
-        RestoreSelection::Release(name) => {
-            Box::pin(data::newest_of_release(&operation, &runner, name)).await?
-        }
-        RestoreSelection::Claim(claim) => Box::pin(data::newest_of_claim(frontend, store, claim)).await?,
+        RestoreSelection::Release(name) => data::newest_of_release(&operation, &runner, name).await?,
+        RestoreSelection::Claim(claim) => data::newest_of_claim(frontend, store, claim).await?,
         RestoreSelection::All { confirm_lost, snapshots } => {
             let run = rebuild::rebuild(&operation, &runner, &options.source, snapshots, *confirm_lost);
-            let result = Box::pin(run).await?;
+            let result = run.await?;
             return Ok(Restored::Components(Box::new(result)));
         }
     };
@@ -78,7 +76,7 @@ pub async fn restore(
     let (components, data): (Vec<_>, Vec<_>) =
         backups.into_iter().partition(|backup| backup.component().is_some());
     if components.is_empty() {
-        let restored = Box::pin(data::restore_data(&operation, &runner, &data, options)).await?;
+        let restored = data::restore_data(&operation, &runner, &data, options).await?;
         return Ok(Restored::Data(Box::new(restored)));
     }
     if let Some(backup) = data.first() {
@@ -94,9 +92,9 @@ pub async fn restore(
         return Err(Error::usage("a component cannot be restored under another name").hint("remove `--as`"));
     }
 
-    let result = Box::pin(restore_components(&operation, store, &components, None)).await?;
+    let result = restore_components(&operation, store, &components, None).await?;
     if can_move_volumes(context.platform()) {
-        Box::pin(locate_volumes(context, frontend)).await;
+        locate_volumes(context, frontend).await;
         frontend.note(
             "note: the files in claims were not changed; `castrum apply` restores those that are lost\n",
         );

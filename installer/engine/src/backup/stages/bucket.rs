@@ -73,7 +73,7 @@ pub(crate) async fn check(plan: &Plan<'_>, frontend: &dyn Frontend) -> Result<()
 
     let must_work = is_required(plan)?;
     let limit = if must_work { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
-    let Err(error) = within(limit, Box::pin(check_bucket(plan.context, is_dry_run))).await else {
+    let Err(error) = within(limit, check_bucket(plan.context, is_dry_run)).await else {
         return Ok(());
     };
 
@@ -90,7 +90,7 @@ pub(crate) async fn check(plan: &Plan<'_>, frontend: &dyn Frontend) -> Result<()
 
 /// Stays silent if the store cannot be read, which [`check`] reports.
 pub(crate) async fn warn_of_former_cluster(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
-    if let Ok(warning) = within(REQUIRED_TIMEOUT, Box::pin(former_cluster_warning(context, preview))).await {
+    if let Ok(warning) = within(REQUIRED_TIMEOUT, former_cluster_warning(context, preview)).await {
         notifier.note(&warning);
     }
 }
@@ -105,7 +105,7 @@ pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Not
         return Ok(());
     }
 
-    let stored = within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files(context, notifier, None))).await;
+    let stored = within(REQUIRED_TIMEOUT, store_recovery_files(context, notifier, None)).await;
     stored.map_err(|error| {
         error
             .context(format!(
@@ -123,7 +123,7 @@ pub(crate) async fn update_keyring(
     resealed: Option<&KeyringFile>,
 ) {
     let limit = if resealed.is_some() { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
-    if let Err(error) = within(limit, Box::pin(store_recovery_files(context, notifier, resealed))).await {
+    if let Err(error) = within(limit, store_recovery_files(context, notifier, resealed)).await {
         notifier.note(&format!(
             "warning: the backup store's copy of the keyring was not updated: {}\n\
              hint: remove the cause, and run `castrum backup create`; until then, keep any earlier recovery key\n",

@@ -60,9 +60,9 @@ pub(crate) async fn plan_claims(
 
     let mut observed = Vec::new();
     if report.data_loss.deletes_claims() {
-        observed = Box::pin(observe_claims(context, preview)).await?;
-    } else if restores && Box::pin(is_worth_searching(context, preview, report)).await {
-        match within(TIMEOUT, Box::pin(observe_claims(context, preview))).await {
+        observed = observe_claims(context, preview).await?;
+    } else if restores && is_worth_searching(context, preview, report).await {
+        match within(TIMEOUT, observe_claims(context, preview)).await {
             Ok(claims) => observed = claims,
             Err(error) => tracing::warn!("cannot look for lost volumes: {}", error.summary()),
         }
@@ -76,7 +76,7 @@ pub(crate) async fn plan_claims(
             claim.is_deleted() || software.deleted_claims.iter().any(|deleted| deleted.claim == claim.name);
         let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
         let loses_data = plan.names(&Data::Claim(claim.name.clone()));
-        if let Some(node) = Box::pin(unregistered_holder(context, preview, found)).await? {
+        if let Some(node) = unregistered_holder(context, preview, found).await? {
             let text =
                 format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
             if !loses_data {
@@ -95,11 +95,11 @@ pub(crate) async fn plan_claims(
         }
     }
 
-    Box::pin(fall_back_to_stored(context, notifier, &mut plan.claims)).await;
+    fall_back_to_stored(context, notifier, &mut plan.claims).await;
     if plan.restores_claims() {
-        Box::pin(mark_unschedulable(context, preview, sources, &mut plan.claims)).await;
+        mark_unschedulable(context, preview, sources, &mut plan.claims).await;
     }
-    Box::pin(refuse_without_controller(context, plan)).await
+    refuse_without_controller(context, plan).await
 }
 
 pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<String>) -> ClaimPlan {
@@ -135,7 +135,7 @@ async fn is_worth_searching(context: &Context, preview: &Preview, report: &PlanR
         let keys = recovery::read(&*storage, &preview.desired.cluster, RecoveryFile::Keys).await?;
         Ok::<_, Error>(keys.is_some())
     };
-    within(TIMEOUT, Box::pin(read)).await.unwrap_or(true)
+    within(TIMEOUT, read).await.unwrap_or(true)
 }
 
 async fn observe_claims(context: &Context, preview: &Preview) -> Result<Vec<ObservedClaim>, Error> {
@@ -211,7 +211,7 @@ async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plans: 
         let listing = store.list().await?;
         choose_stored(notifier, &listing, store.location(), plans)
     };
-    let chosen = within(TIMEOUT, Box::pin(choose)).await;
+    let chosen = within(TIMEOUT, choose).await;
     if let Err(error) = chosen {
         for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
             planned.backup = PlannedBackup::Unknown { cause: error.summary() };
@@ -275,7 +275,7 @@ async fn mark_unschedulable(
     plans: &mut [ClaimPlan],
 ) {
     let query = placement_query(&preview.desired, &preview.observed, sources);
-    let Ok(storage) = within(TIMEOUT, Box::pin(inspect_volumes(context, &query))).await else { return };
+    let Ok(storage) = within(TIMEOUT, inspect_volumes(context, &query)).await else { return };
 
     for group in &storage.groups {
         let targets = preview.desired.nodes.iter().filter(|(_, node)| node.schedulable);

@@ -39,7 +39,7 @@ pub(crate) async fn restore_claims(
     let storage = await_reports(context, &claims, timeout).await?;
 
     let runner = BackupRunner::open_default(context, notifier).await?;
-    Box::pin(restore_reported(&runner, notifier, &plans, &storage)).await.map_err(|error| {
+    restore_reported(&runner, notifier, &plans, &storage).await.map_err(|error| {
         error
             .hint("remove the cause, and run `castrum apply`, which restores the volumes that are still lost")
     })
@@ -66,7 +66,7 @@ pub(crate) async fn restore_reported(
     }
 
     if !items.is_empty()
-        && let Err(error) = Box::pin(runner.restore_lost(items)).await
+        && let Err(error) = runner.restore_lost(items).await
     {
         failure.causes.push(error.summary());
         failure.hints = error.hints;

@@ -60,11 +60,11 @@ pub(crate) async fn back_up_before_upgrade(
         let backups = back_up_claims(context, notifier, &claims).await?;
         if !backups.is_empty() {
             let runner = BackupRunner::open_default(context, notifier).await?;
-            Box::pin(runner.verify(&backups)).await.into_result("some backups were not verified")?;
+            runner.verify(&backups).await.into_result("some backups were not verified")?;
         }
         Ok::<_, Error>(())
     };
-    Box::pin(work).await.map_err(|error| {
+    work.await.map_err(|error| {
         error
             .context(format!(
                 "`{name}` was not upgraded, because its data format changes and the backup failed"
@@ -100,7 +100,7 @@ async fn back_up_claims(
         return Ok(Vec::new());
     }
     let selection = Selection::Claims(claims.to_vec());
-    let backups = Box::pin(back_up(context, notifier, selection)).await?;
+    let backups = back_up(context, notifier, selection).await?;
 
     for claim in claims {
         let mut all = backups.iter().filter_map(|backup| Some((&backup.name, backup.claim()?)));
@@ -133,7 +133,7 @@ pub(crate) async fn back_up_before_irreversible(
 
     let irreversible = to_back_up(&context.stack, &plan.changes, &plan.deployed_versions, &next.state);
     if !irreversible.is_empty() {
-        let backups = Box::pin(back_up(context, notifier, Selection::Components)).await?;
+        let backups = back_up(context, notifier, Selection::Components).await?;
         for backup in backups {
             notifier.note(&format!("created backup {} before the change\n", backup.name));
         }
@@ -148,6 +148,6 @@ async fn back_up(
     selection: Selection,
 ) -> Result<Vec<Backup>, Error> {
     let runner = BackupRunner::open_default(context, notifier).await?;
-    let outcomes = Box::pin(runner.create(selection, BackupReason::BeforeChange)).await?;
+    let outcomes = runner.create(selection, BackupReason::BeforeChange).await?;
     outcomes.into_result("failed to back up some data")
 }

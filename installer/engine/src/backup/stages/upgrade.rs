@@ -38,7 +38,7 @@ pub(crate) async fn finish(
     skips_backup: bool,
 ) -> Result<(), Error> {
     if !skips_backup {
-        let taken = Box::pin(back_up_all(context, notifier)).await;
+        let taken = back_up_all(context, notifier).await;
         let backups = taken.map_err(|error| {
             error
                 .context("the cluster is upgraded, but its first new backup failed")
@@ -60,7 +60,7 @@ pub(crate) async fn finish(
 /// Fails only for a component, because any tenant can create a claim that cannot be backed up.
 async fn back_up_all(context: &Context, notifier: &dyn Notifier) -> Result<Vec<Backup>, Error> {
     let runner = BackupRunner::open_default(context, notifier).await?;
-    let outcomes = Box::pin(runner.create(Selection::All, BackupReason::Request)).await?;
+    let outcomes = runner.create(Selection::All, BackupReason::Request).await?;
     if outcomes.backups.iter().filter_map(Backup::component).count() < components_with_backups(context).len()
     {
         return outcomes.into_result("failed to back up some data");

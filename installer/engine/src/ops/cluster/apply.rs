@@ -24,7 +24,7 @@ pub async fn plan(
     frontend: &dyn Frontend,
     options: ApplyOptions,
 ) -> Result<PlanReport, Error> {
-    if let Some(unfinished) = Box::pin(StartOver::find(context, frontend)).await? {
+    if let Some(unfinished) = StartOver::find(context, frontend).await? {
         return Ok(unfinished.report());
     }
 
@@ -57,9 +57,9 @@ pub async fn apply(
     let operation = Operation::begin(context, frontend, "apply")?;
     // A saved plan approves no second one.
     if options.saved.is_none()
-        && let Some(unfinished) = Box::pin(StartOver::find(context, frontend)).await?
+        && let Some(unfinished) = StartOver::find(context, frontend).await?
     {
-        Box::pin(unfinished.remove(&operation)).await?;
+        unfinished.remove(&operation).await?;
     }
 
     let mut bundle = None;

@@ -43,7 +43,7 @@ pub async fn destroy(
     context.refuse_other_keyring(Some(&record))?;
     // A variable may select the region or account in which the resources are.
     refuse_omitted_variables(&context.document, &record.pins)?;
-    Box::pin(refuse_stale_state(context, frontend, &record)).await?;
+    refuse_stale_state(context, frontend, &record).await?;
     let sites = context.sites(&record).await?;
     refuse_inaccessible_clouds(&sites).await?;
 
@@ -65,7 +65,7 @@ pub async fn destroy(
     if let Some(settings) = &context.blueprint.backup
         && inventory.machine_paths().next().is_some()
     {
-        let obstacle = Box::pin(final_backup::find_obstacle(context, frontend, &record)).await;
+        let obstacle = final_backup::find_obstacle(context, frontend, &record).await;
         takes_backup = obstacle.is_none();
         warnings.push(format!("the backups in `{}` stay; keep the recovery key to read them", settings.to));
         warnings.push(match obstacle {
@@ -76,7 +76,7 @@ pub async fn destroy(
 
     let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
     if takes_backup {
-        Box::pin(final_backup::take(context, frontend)).await?;
+        final_backup::take(context, frontend).await?;
     }
 
     // `watch` must not rebuild a cluster whose deletion was interrupted.

@@ -134,7 +134,7 @@ pub async fn check_upgrade(
     let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&record, &next);
     frontend.note(&context.platform().version_notes(&next, ClusterAge::Existing));
-    Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
+    review_minor_upgrade(context, frontend, &next.pins).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
     let mut plan = PlanReport {
@@ -205,7 +205,7 @@ pub async fn commit_upgrade(
         let loaded = bundle.insert(OfflineBundle::load(context, path).await?);
         next = loaded.next_record(context.record_or_new()?, &context.blueprint, frontend);
     } else {
-        next.pins = Box::pin(committed_pins(context.platform(), &next.pins)).await?;
+        next.pins = committed_pins(context.platform(), &next.pins).await?;
     }
     let intent =
         Intent { goal: Goal::CommitUpgrade, options, bundle: bundle.as_ref(), ..Intent::for_record(next) };
@@ -219,7 +219,7 @@ pub async fn commit_upgrade(
     if stores.is_empty() || bundle.is_some() || committed.run.failure.is_some() {
         return Ok(committed);
     }
-    Ok(Box::pin(upgrade(context, frontend, UpgradeTarget::Packages(&stores))).await?.unwrap_or(committed))
+    Ok(upgrade(context, frontend, UpgradeTarget::Packages(&stores)).await?.unwrap_or(committed))
 }
 
 /// Whether a minor upgrade has begun, and is not committed.
@@ -315,7 +315,7 @@ async fn pin_newest_components(
 
     let sources = platform.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
-    resolved.extend(Box::pin(upstream::resolve(platform, &record.pins, &next.pins, Some(chosen))).await?);
+    resolved.extend(upstream::resolve(platform, &record.pins, &next.pins, Some(chosen)).await?);
     if let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? {
         resolved
             .extend(Fetcher::new(platform.blueprint, &cache, events).resolve_newest(sources, chosen).await?);
@@ -385,7 +385,7 @@ pub async fn rollback(
     let record = context.existing_record()?;
     refuse_unapplied_pins(&context.project, &record.pins)?;
     if let (Some(version), UpgradeTarget::Packages([])) = (record.pins.emulated_version(), target) {
-        return Box::pin(undo_minor_upgrade(&operation, version)).await;
+        return undo_minor_upgrade(&operation, version).await;
     }
 
     let mut next = record.clone();

@@ -118,7 +118,7 @@ impl Watch {
     /// [`castrum_project::applied_inputs::StateLocation::load`].
     pub async fn pass(&mut self, context: &Context, frontend: &dyn Frontend) -> WatchPass {
         let mut pass = WatchPass::default();
-        match Box::pin(self.check_and_repair(context, frontend, &mut pass)).await {
+        match self.check_and_repair(context, frontend, &mut pass).await {
             Ok(()) => pass.is_complete = true,
             Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
             Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
@@ -155,7 +155,7 @@ impl Watch {
 
     /// Returns when a pod has become unschedulable, so that the next pass should begin early. Otherwise, it never returns.
     pub async fn await_unschedulable_pod(&mut self, context: &Context) {
-        Box::pin(self.autoscaler.await_unschedulable_pod(context)).await;
+        self.autoscaler.await_unschedulable_pod(context).await;
     }
 
     async fn check_and_repair(
@@ -165,7 +165,7 @@ impl Watch {
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
         let mut operation = Operation::begin(context, frontend, WATCH)?;
-        let mut observation = Box::pin(self.observe(&operation)).await?;
+        let mut observation = self.observe(&operation).await?;
         pass.alerts.extend(observation.hold.iter().chain(&observation.obstacle).cloned());
         pass.alerts
             .extend(scaling::alerts(context, &observation).chain(os_updates::alert(context, &observation)));
@@ -173,7 +173,7 @@ impl Watch {
             return pause(context, &observation, pass);
         }
 
-        let due = Box::pin(self.check_nodes(&operation, &mut observation, pass)).await?;
+        let due = self.check_nodes(&operation, &mut observation, pass).await?;
         if pass.alerts.contains_key(&WatchAlert::Waiting) {
             return Ok(());
         }
@@ -181,10 +181,10 @@ impl Watch {
         // A node that installs updates may be down for its own reboot.
         let batch = observation.record.state.os_updates().batch();
         let repair = if batch.is_empty() {
-            if Box::pin(reboot_one(&operation, &observation.preview, &due.reboots, pass)).await {
+            if reboot_one(&operation, &observation.preview, &due.reboots, pass).await {
                 return Ok(());
             }
-            Box::pin(self.choose_repair(context, &observation, due.replacements, pass)).await?
+            self.choose_repair(context, &observation, due.replacements, pass).await?
         } else {
             Some(Repair::UpdateOs(batch.iter().cloned().collect()))
         };
@@ -193,7 +193,7 @@ impl Watch {
         // A simulated site saves its state when it is dropped, which after the run would undo the repair.
         drop(observation);
         match repair {
-            Some(repair) => Box::pin(self.run(&mut operation, repair, now, pass)).await,
+            Some(repair) => self.run(&mut operation, repair, now, pass).await,
             None => Ok(()),
         }
     }
@@ -243,8 +243,7 @@ impl Watch {
         log.observe(down_nodes(preview, nodes), plan.now);
         if obstacle.is_none() {
             save_log(context, log.clone())?;
-            Box::pin(taint_stopped_nodes(operation, &preview.sites, &preview.desired, &preview.observed))
-                .await;
+            taint_stopped_nodes(operation, &preview.sites, &preview.desired, &preview.observed).await;
         }
 
         self.check_health(context, preview, plan, pass).await;
@@ -281,7 +280,7 @@ impl Watch {
         let has_down_nodes = nodes.iter().any(|node| node.is_down);
         let is_intact = !has_steps && !has_down_nodes;
 
-        let scaling = Box::pin(self.autoscaler.decide(context, observation, is_intact)).await;
+        let scaling = self.autoscaler.decide(context, observation, is_intact).await;
         let scaling = pass.unless_failed(scaling).flatten();
 
         let successors = relocation::successors(&preview.desired, &preview.observed, nodes, plan.now);
@@ -296,14 +295,14 @@ impl Watch {
             repairs.push(Repair::Platform { stopped: stopped.collect() });
         } else if !adds_nodes {
             repairs.extend(record.state.repairs().may_have_lost_claims.then_some(Repair::Restore));
-            let is_needed = Box::pin(needs_software_repair(context, preview, record, pass)).await;
+            let is_needed = needs_software_repair(context, preview, record, pass).await;
             repairs.extend((pass.unless_failed(is_needed) == Some(true)).then_some(Repair::Software));
         }
 
         let repair = self.next_repair(repairs).or(scaling);
         let is_healthy = pass.problems.iter().all(|alert| matches!(alert, WatchAlert::ReleaseUnhealthy(_)));
         if repair.is_none() && is_intact && is_healthy {
-            return Box::pin(os_updates::next_batch(context, observation)).await;
+            return os_updates::next_batch(context, observation).await;
         }
         Ok(repair)
     }
@@ -323,7 +322,7 @@ impl Watch {
         operation.preemption = Some(preemption);
         let preempt = async {
             if matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_)) {
-                Box::pin(self.autoscaler.await_further_demand(context)).await;
+                self.autoscaler.await_further_demand(context).await;
                 preempter.cancel();
             }
             std::future::pending::<!>().await
@@ -342,8 +341,7 @@ impl Watch {
         match (&repair, result) {
             (Repair::UpdateOs(nodes), result) => os_updates::record_result(context, nodes, result)?,
             (Repair::AddNodes(_) | Repair::RemoveNodes(_), Err(error)) => {
-                pass.actions
-                    .push(Box::pin(self.autoscaler.record_failure(operation, &repair, &error)).await?);
+                pass.actions.push(self.autoscaler.record_failure(operation, &repair, &error).await?);
             }
             (_, Ok(())) => drop(self.failures.remove(&repair)),
             (_, Err(error)) => self.failures.entry(repair).or_default().record_failure(&error),

@@ -102,7 +102,7 @@ pub async fn alert_warnings(context: &Context, api: &ObservedApi) -> String {
 
     // In an outage, the request would only delay the causes.
     if matches!(api, ObservedApi::Answered { .. })
-        && let Ok(alerts) = within(WARNING_TIMEOUT, Box::pin(list_alerts(context))).await
+        && let Ok(alerts) = within(WARNING_TIMEOUT, list_alerts(context)).await
     {
         for (name, problem) in STATUS_ALERTS {
             if alerts.iter().filter_map(|alert| alert.labels.get("alertname")).any(|firing| firing == name) {

@@ -20,7 +20,7 @@ impl ApiAccess {
     /// Connects with a certificate from the keyring.
     pub async fn administrator(context: &Context) -> Result<Self, Error> {
         context.require_machines("have no Kubernetes API")?;
-        Ok(Self::Administrator(Box::new(Box::pin(kubernetes(context)).await?)))
+        Ok(Self::Administrator(Box::new(kubernetes(context).await?)))
     }
 
     pub fn client(&self) -> &Client {

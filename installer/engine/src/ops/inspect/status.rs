@@ -98,7 +98,7 @@ pub async fn inspect(
     mut record: Option<ClusterRecord>,
 ) -> Result<Inspection, Error> {
     if let Some(record) = &mut record {
-        for host in Box::pin(find_moved_hosts(context, record)).await?.0 {
+        for host in find_moved_hosts(context, record).await?.0 {
             host.record(record);
         }
     }

@@ -180,7 +180,7 @@ impl Collector<'_> {
     async fn kubernetes(&mut self) -> Result<(), Error> {
         self.context.require_machines("have no Kubernetes API")?;
         self.notifier.note("collecting the Kubernetes objects\n");
-        let cluster = Box::pin(kubernetes(self.context)).await?;
+        let cluster = kubernetes(self.context).await?;
         let values = secret_values(&cluster.client).await?;
         let lines = values.iter().flat_map(|value| value.lines()).map(str::trim);
         self.secrets.extend(lines.filter(|line| line.len() >= MIN_INFERRED_BYTES).map(str::to_owned));

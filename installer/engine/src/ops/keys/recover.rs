@@ -97,7 +97,7 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     } else {
         discovery.recover_state(frontend)?;
     }
-    Box::pin(discovery.readmit(frontend, &to_readmit)).await.map(Some)
+    discovery.readmit(frontend, &to_readmit).await.map(Some)
 }
 
 fn ambiguity_error(findings: &[Finding]) -> Error {

@@ -116,9 +116,9 @@ pub async fn set_availability(
 
     if plan.has_steps() {
         if options.want == Availability::Drained {
-            plan.data_loss = Box::pin(plan_drain_losses(context, &current.desired, node)).await?;
+            plan.data_loss = plan_drain_losses(context, &current.desired, node).await?;
             plan.data_loss.skips_backup = frontend.skips_backup();
-            Box::pin(plan_claims(context, frontend, &current, &mut plan, false)).await?;
+            plan_claims(context, frontend, &current, &mut plan, false).await?;
         }
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
     }
@@ -132,7 +132,7 @@ pub async fn set_availability(
         approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
     };
 
-    Box::pin(back_up_before_loss(context, frontend, &mut plan.data_loss)).await?;
+    back_up_before_loss(context, frontend, &mut plan.data_loss).await?;
     context.project.update_state(|stored| stored.state = record.state.clone())?;
 
     let trust = context.trust(&record.pins.cluster_id)?;

@@ -62,12 +62,12 @@ pub(super) async fn restore_components(
     }
 
     let preview = observe(operation, pinned).await?;
-    Box::pin(restore_observed(operation, store, backups, next, preview, None)).await
+    restore_observed(operation, store, backups, next, preview, None).await
 }
 
 /// Observes with retries, because a master whose machine is not observed now is permanently removed from the membership.
 pub(super) async fn observe(operation: &Operation<'_>, record: ClusterRecord) -> Result<Preview, Error> {
-    Box::pin(preview_with(operation.context, operation.frontend, Some(record), Engine::observe_for_run)).await
+    preview_with(operation.context, operation.frontend, Some(record), Engine::observe_for_run).await
 }
 
 /// Like [`restore_components`], for `backups` that are known to be readable, and a `preview` from [`observe`].
@@ -112,7 +112,7 @@ pub(super) async fn restore_observed(
     }
     drop(preview);
 
-    let handover = Box::pin(Handover::prepare(operation, store)).await?;
+    let handover = Handover::prepare(operation, store).await?;
     let mut epoch = record.state.backup_epoch();
     if !new.is_empty() {
         epoch = epoch.max(handover.bucket_epoch.unwrap_or_default()).max(store.epoch().await?) + 1;
@@ -144,10 +144,10 @@ pub(super) async fn restore_observed(
     };
     let approved = checked.approve(frontend, request)?;
     if let Some(recovery) = recovery {
-        Box::pin(recovery.refuse_if_outdated(operation)).await?;
+        recovery.refuse_if_outdated(operation).await?;
     }
 
-    Box::pin(handover.run(operation, backups, epoch)).await?;
+    handover.run(operation, backups, epoch).await?;
     Box::pin(approved.execute(operation)).await
 }
 

@@ -100,7 +100,7 @@ pub(super) async fn restore_data(
     let Operation { context, frontend, .. } = *operation;
     require_volume_backups(context)?;
     if !matches!(options.selection, RestoreSelection::Backups(_)) {
-        Box::pin(refuse_superseded(operation, backups)).await?;
+        refuse_superseded(operation, backups).await?;
     }
 
     let releases = if options.rename.is_some() { installed_releases(context).await? } else { Vec::new() };
@@ -120,7 +120,7 @@ pub(super) async fn restore_data(
     }
 
     let work = async {
-        let mut outcomes = Box::pin(runner.restore(restores.iter().map(item).collect(), save_first)).await;
+        let mut outcomes = runner.restore(restores.iter().map(item).collect(), save_first).await;
         if !outcomes.backups.is_empty() {
             let names = outcomes.backups.iter().map(|backup| &backup.name).join(" ");
             let from = options.source.directory_flag();
@@ -133,13 +133,13 @@ pub(super) async fn restore_data(
         }
 
         outcomes.backups = [backups, outcomes.backups.as_slice()].concat();
-        outcomes.failures.extend(Box::pin(await_pods(operation, &wanted_pods)).await.err());
+        outcomes.failures.extend(await_pods(operation, &wanted_pods).await.err());
         Ok(BackupList::new(runner.store(), outcomes, "the data was restored, but its pods are not ready"))
     };
-    let list = runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await?;
+    let list = runner.until_cancelled(&frontend.cancellation(), work).await?;
 
     if list.failure.is_none()
-        && let Err(error) = Box::pin(back_up_restored(operation, &restores)).await
+        && let Err(error) = back_up_restored(operation, &restores).await
     {
         frontend.note(&format!(
             "warning: the restored data has no new backup yet: {}\nhint: run `castrum backup create`\n",
@@ -189,7 +189,7 @@ async fn back_up_restored(operation: &Operation<'_>, restores: &[DataRestore<'_>
 
     frontend.note(&format!("backing up the restored data to `{}`\n", runner.store().location()));
     let selection = Selection::Claims(claims.into_iter().map(|claim| claim.name).collect());
-    let work = Box::pin(runner.create(selection, BackupReason::Request));
+    let work = runner.create(selection, BackupReason::Request);
     let outcomes = runner.until_cancelled(&frontend.cancellation(), work).await?;
     outcomes.into_result("the backup failed").map(drop)
 }
@@ -209,7 +209,7 @@ struct PodCount {
 }
 
 async fn count_pods(client: &Client, claim: &ClaimName) -> Result<PodCount, Error> {
-    let all = Box::pin(long_running_pods(client, claim)).await?;
+    let all = long_running_pods(client, claim).await?;
     let ready = all.iter().filter(|pod| pods::is_ready(pod)).count();
     Ok(PodCount { ready, wanted: ready.max(usize::from(!all.is_empty())) })
 }

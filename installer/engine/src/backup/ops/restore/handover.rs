@@ -30,7 +30,7 @@ impl<'a> Handover<'a> {
         }
 
         let read = async { Ok::<_, Error>(default_store(context).await?.store.epoch().await?) };
-        match within(BUCKET_TIMEOUT, Box::pin(read)).await {
+        match within(BUCKET_TIMEOUT, read).await {
             Ok(epoch) => handover.bucket_epoch = Some(epoch),
             Err(error) => handover.tolerate_outage(operation, error)?,
         }
@@ -52,7 +52,7 @@ impl<'a> Handover<'a> {
                 bucket.raise_epoch(epoch).await?;
                 self.copy_to(&bucket, backups).await
             };
-            let Err(error) = Box::pin(write).await else { return Ok(()) };
+            let Err(error) = write.await else { return Ok(()) };
             self.tolerate_outage(operation, error)?;
         }
 
@@ -63,7 +63,7 @@ impl<'a> Handover<'a> {
     async fn copy_to(&self, target: &Store, backups: &[Backup]) -> Result<(), Error> {
         if self.source.location() != target.location() || self.source.cluster() != target.cluster() {
             for backup in backups {
-                Box::pin(snapshot::copy(self.source, target, backup)).await?;
+                snapshot::copy(self.source, target, backup).await?;
             }
         }
         Ok(())

@@ -90,15 +90,15 @@ pub(super) async fn rebuild(
 
     let mut result = None;
     if is_resumed && !record.state.restores().is_empty() {
-        result = Some(Box::pin(restore_components(operation, store, &components, None)).await?);
+        result = Some(restore_components(operation, store, &components, None).await?);
     } else {
-        let masters = Box::pin(observe_masters(operation, &record)).await;
+        let masters = observe_masters(operation, &record).await;
         if is_resumed && !matches!(masters, Ok((Masters::Gone, _))) {
             approve(frontend, Confirmation::Implied("This continues the rebuild of the cluster."))?;
         } else {
-            let next = Box::pin(begin(operation, record, masters, confirm_lost)).await?;
+            let next = begin(operation, record, masters, confirm_lost).await?;
             frontend.note(&describe_stored(&listing));
-            result = Some(Box::pin(restore_components(operation, store, &components, Some(next))).await?);
+            result = Some(restore_components(operation, store, &components, Some(next)).await?);
         }
     }
     if let Some(failed) = result.filter(|result| result.run.failure.is_some()) {
@@ -110,10 +110,10 @@ pub(super) async fn rebuild(
     if backs_up_volumes(context) {
         let has_successor = components.iter().any(|snapshot| precedes_reset(&listing, snapshot));
         let data = Data { operation, runner, source, listing: &listing, snapshot_time, has_successor };
-        let restored = runner.until_cancelled(&frontend.cancellation(), Box::pin(data.restore())).await;
+        let restored = runner.until_cancelled(&frontend.cancellation(), data.restore()).await;
         unrestored = restored.inspect_err(|_| frontend.note(continuation))?;
     }
-    Box::pin(finish(operation, source, unrestored)).await
+    finish(operation, source, unrestored).await
 }
 
 /// Ends the rebuild even if claims have failed, because the others already serve clients and need backups.
@@ -128,7 +128,7 @@ async fn finish(
     context.project.update_state(|record| record.state.apply(StateChange::EndRebuild))?;
 
     if let Some(mut failure) = failure {
-        if let Err(error) = Box::pin(publish_epoch(context)).await {
+        if let Err(error) = publish_epoch(context).await {
             failure.causes.push(format!("the masters take no backups yet: {}", error.summary()));
         }
         let flag = source.directory_flag();
@@ -142,7 +142,7 @@ async fn finish(
     }
 
     let intent = Intent { has_restored_claims: true, ..Intent::default() };
-    let mut result = Box::pin(converge(operation, intent)).await?;
+    let mut result = converge(operation, intent).await?;
     if commands.is_empty() {
         return Ok(result);
     }
@@ -250,7 +250,7 @@ async fn begin(
             ));
             record.forget_former(&context.blueprint, name);
         }
-        observation = Box::pin(observe_masters(operation, &record)).await;
+        observation = observe_masters(operation, &record).await;
     }
 
     let confirmation = format!(
@@ -303,14 +303,14 @@ impl Data<'_> {
         let Operation { context, frontend, .. } = *self.operation;
         let cluster = kubernetes(context).await?;
         // The pods have annotations for their claims, and are deleted with their Nodes.
-        let claims = Box::pin(claim_access::list(&cluster.client)).await?;
+        let claims = claim_access::list(&cluster.client).await?;
         let (_, desired) = context.resolve(Some(context.existing_record()?)).await?;
         let declared: Vec<_> = desired.nodes.keys().collect();
         for name in delete_other_nodes(&cluster.client, &declared).await? {
             frontend.note(&format!("deleted the Node {name}, whose machine is lost\n"));
         }
 
-        if let Err(error) = Box::pin(self.restore_images()).await {
+        if let Err(error) = self.restore_images().await {
             frontend.note(&format!(
                 "warning: the images were not restored: {}\nhint: restore an older backup of them, or push them again\n",
                 error.summary()
@@ -318,11 +318,8 @@ impl Data<'_> {
         }
         let commands = self.warn_about_other_claims(&claims);
 
-        let failure = if can_move_volumes(context.platform()) {
-            Box::pin(self.restore_claims(&claims)).await?
-        } else {
-            None
-        };
+        let failure =
+            if can_move_volumes(context.platform()) { self.restore_claims(&claims).await? } else { None };
         Ok(Unrestored { failure, commands })
     }
 
@@ -334,7 +331,7 @@ impl Data<'_> {
             choose(self.operation, self.listing, BackupSubject::Images)?
         };
         let Some(backup) = chosen else { return Ok(()) };
-        Box::pin(self.runner.restore_lost(vec![RestoreItem::Images { backup: backup.name }])).await
+        self.runner.restore_lost(vec![RestoreItem::Images { backup: backup.name }]).await
     }
 
     /// Names the backups of the claims that have no local volume in the restored etcd.
@@ -370,7 +367,7 @@ impl Data<'_> {
     /// The volumes that have survived keep their data. Returns the failures of single claims.
     async fn restore_claims(&self, claims: &[Claim]) -> Result<Option<Error>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
-        Box::pin(self.runner.await_restores()).await?;
+        self.runner.await_restores().await?;
         let storage = await_reports(context, claims, ready_timeout(&context.blueprint)).await?;
         reassign_misplaced(context, frontend, &storage).await?;
 
@@ -381,6 +378,6 @@ impl Data<'_> {
             }
         }
         choose_stored(frontend, self.listing, self.runner.store().location(), &mut plans)?;
-        Ok(Box::pin(restore_reported(self.runner, frontend, &plans, &storage)).await.err())
+        Ok(restore_reported(self.runner, frontend, &plans, &storage).await.err())
     }
 }

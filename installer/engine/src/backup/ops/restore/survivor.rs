@@ -49,7 +49,7 @@ pub async fn recover_etcd(
     let store = own_store(context, &record, storage::directory(scratch.path()))?;
     if let Some(pending) = record.state.restores().get(component) {
         frontend.note(&format!("resuming the restore of {component} from `{}`\n", pending.backup));
-        return Box::pin(restore_components(&operation, &store, &[], None)).await;
+        return restore_components(&operation, &store, &[], None).await;
     }
 
     // Each observation waits for the unreachable masters to time out, so the next steps share this one.
@@ -59,9 +59,9 @@ pub async fn recover_etcd(
         frontend.note(&format!("{component}: {node} will use its new address {address}\n"));
     }
 
-    let newest = Box::pin(recovery.newest_snapshot(&operation, &store, &preview)).await?;
-    Box::pin(warn_of_newer_backup(&operation, &newest)).await;
-    Box::pin(restore_observed(&operation, &store, &[newest], None, preview, Some(&recovery))).await
+    let newest = recovery.newest_snapshot(&operation, &store, &preview).await?;
+    warn_of_newer_backup(&operation, &newest).await;
+    restore_observed(&operation, &store, &[newest], None, preview, Some(&recovery)).await
 }
 
 /// A survivor that was cut off for long can be behind a backup. An outage of the bucket must not block the recovery.
@@ -73,7 +73,7 @@ async fn warn_of_newer_backup(operation: &Operation<'_>, salvaged: &Backup) {
         Ok::<_, Error>(listing.ahead_of(salvaged)?.map(|backup| backup.name.clone()))
     };
 
-    match within(BUCKET_TIMEOUT, Box::pin(find)).await {
+    match within(BUCKET_TIMEOUT, find).await {
         Ok(None) => {}
         Ok(Some(name)) => frontend.note(&format!(
             "warning: the backup `{name}` has writes that {node} never received, and this recovery loses them\n\

@@ -27,7 +27,7 @@ pub(super) async fn find_obstacle(
     if let Err(refusal) = refuse_during_restore(record) {
         return Some(refusal.message);
     }
-    match within(API_TIMEOUT, Box::pin(has_controller(context))).await {
+    match within(API_TIMEOUT, has_controller(context)).await {
         Ok(true) => None,
         Ok(false) => Some("the cluster has no backup controller".to_owned()),
         Err(error) => Some(format!("the Kubernetes API is unreachable: {}", error.summary())),
@@ -38,7 +38,7 @@ pub(super) async fn find_obstacle(
 pub(super) async fn take(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
     let work = async {
         let runner = BackupRunner::open_default(context, frontend).await?;
-        let create = Box::pin(runner.create(Selection::All, BackupReason::BeforeChange));
+        let create = runner.create(Selection::All, BackupReason::BeforeChange);
         let outcomes = runner.until_cancelled(&frontend.cancellation(), create).await?;
         let backups = outcomes.into_result("failed to back up some data")?;
 
@@ -46,7 +46,7 @@ pub(super) async fn take(context: &Context, frontend: &dyn Frontend) -> Result<(
         frontend.note(&defects);
         if defects.is_empty() { Ok(()) } else { Err(Error::refused("some backups may be inconsistent")) }
     };
-    Box::pin(work).await.map_err(|error: Error| {
+    work.await.map_err(|error: Error| {
         error
             .context("nothing was deleted, because the final backup failed")
             .hint("remove the cause; or pass `--skip-backup` to rely on the backups that are stored by now")

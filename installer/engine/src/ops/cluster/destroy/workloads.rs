@@ -29,12 +29,12 @@ pub(super) struct WorkloadResources {
 impl WorkloadResources {
     pub(super) async fn observe(context: &Context, keep_all: bool) -> Result<Self, Error> {
         let observe = async {
-            let cluster = Box::pin(kubernetes(context)).await?;
+            let cluster = kubernetes(context).await?;
             let all = cloud::list(&cluster.client).await?;
             let (kept, deleted) = all.into_iter().partition(|resource| keep_all || resource.is_retained());
             Ok(Self { cluster, deleted, kept })
         };
-        within(LISTING_TIMEOUT, Box::pin(observe)).await
+        within(LISTING_TIMEOUT, observe).await
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {

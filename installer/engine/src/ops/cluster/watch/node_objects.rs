@@ -25,7 +25,7 @@ pub(super) async fn observe_readiness(context: &Context, nodes: &mut [WatchedNod
         return;
     }
 
-    let ready = within(TIMEOUT, Box::pin(ready_nodes(context))).await;
+    let ready = within(TIMEOUT, ready_nodes(context)).await;
     for node in nodes.iter_mut().filter(|node| node.is_down) {
         node.readiness = match &ready {
             Ok(ready) if ready.contains(node.name.as_str()) => Readiness::Ready,
@@ -54,5 +54,5 @@ pub(super) async fn delete_node(context: &Context, node: &NodeName) -> Result<()
     }
 
     let delete = async { Ok(delete_unless_ready(&kubernetes(context).await?.client, node).await?) };
-    within(TIMEOUT, Box::pin(delete)).await
+    within(TIMEOUT, delete).await
 }

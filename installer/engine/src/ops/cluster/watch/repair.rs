@@ -95,7 +95,7 @@ impl Repair {
             }
         }
         if let Self::Relocate { successors } = self {
-            Box::pin(release_nodes(context, preview, successors.keys())).await?;
+            release_nodes(context, preview, successors.keys()).await?;
         }
 
         checked.change_state(StateChange::SetRepairs(log));
@@ -175,11 +175,8 @@ impl Repair {
                 record.state.apply(change);
             }
             let goal = if *self == Self::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
-            Box::pin(checked_plan(
-                operation,
-                Intent { goal, allows_restores, next: Some(record), ..Intent::default() },
-            ))
-            .await
+            checked_plan(operation, Intent { goal, allows_restores, next: Some(record), ..Intent::default() })
+                .await
         };
 
         let is_repair = !matches!(self, Self::AddNodes(_) | Self::RemoveNodes(_) | Self::UpdateOs(_));

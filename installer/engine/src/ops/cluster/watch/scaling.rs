@@ -175,7 +175,7 @@ impl Autoscaler {
     ) -> Result<String, Error> {
         let context = operation.context;
         let Observation { record, preview, plan, .. } =
-            Box::pin(Observation::take(operation, context.existing_record()?)).await?;
+            Observation::take(operation, context.existing_record()?).await?;
         let cause = error.summary();
         let mut log = record.state.scaling().clone();
 
