@@ -20,21 +20,22 @@ use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
 use castrum_model::os::Architecture;
 use castrum_planner::record::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::sources::{Location, satisfies};
 use castrum_state::events::Events;
 use castrum_state::text::{chain, clean};
+use images::Reference;
 use itertools::Itertools;
 use russh::keys::{HashAlg, PublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::environment::cache;
-use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 use crate::software::Software;
 use crate::software::registry::{ArchiveFile, RegistryImage, push_missing};
-use images::Reference;
 
 pub use create::create_bundle;
 pub use file::BundleIndex;
@@ -147,7 +148,7 @@ impl OfflineBundle {
 
         programs::substitute_tools(&cache, &index)?;
         if index.is_of_other_version() {
-            Box::pin(programs::use_installed(context, &cache, &mut index)).await?;
+            programs::use_installed(context, &cache, &mut index).await?;
         }
 
         let software = Software::load(context, index.software.clone()).await?;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_engine::reconcile::Outcome;
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Role, Timestamp};
@@ -16,6 +15,7 @@ use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, S
 use castrum_planner::record::{ClusterRecord, PendingRestore, StateChange};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
+use castrum_reconcile::Outcome;
 use castrum_state::events::{Events, Listener};
 use futures_util::future::join_all;
 use serde_json::json;
@@ -138,7 +138,7 @@ impl ScenarioRunner {
             let run = self.run(&step.command, None, 0).await;
             self.check_run(step, fault_free, run);
         } else {
-            Box::pin(self.run_with_faults(step)).await;
+            self.run_with_faults(step).await;
             self.clear_faults().await;
             let run = self.run(&step.command, None, 0).await;
             let retry_desired = self.retry(step, &run);

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use castrum_engine::reconcile::Outcome;
 use castrum_model::hooks::Hooks;
 use castrum_model::names::Role;
 use castrum_planner::plan::{FailureReason, Progress};
 use castrum_provider_sim::{ComponentBehavior, Settings};
+use castrum_reconcile::Outcome;
 use castrum_tests::assertions::{assert_converged, published_nodes};
 use castrum_tests::cluster::{Cluster, blob, with_masters};
 use castrum_tests::fixture::name;
@@ -53,7 +53,7 @@ fn break_store(harness: &mut Harness) {
 }
 
 async fn in_outage(cluster: Cluster) -> Harness {
-    let mut harness = Box::pin(running(cluster)).await;
+    let mut harness = running(cluster).await;
     break_store(&mut harness);
     sleep(Duration::from_mins(1)).await;
     harness

@@ -22,7 +22,10 @@ mod validate;
 mod volume;
 mod watch;
 
-use castrum_engine::ops::{self, Error};
+use castrum_engine::ops;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::variables::read_variables;
 
 use self::shared::{block_on, parse, run_on};
 use crate::args::{Bundle, Cli, Command, Image, Provider, Run, State};
@@ -31,7 +34,7 @@ use crate::output::{print, print_document};
 use crate::view::json::{self, Document};
 
 pub fn run(cli: &mut Cli) -> Result<u8, Error> {
-    cli.global.inputs = ops::read_variables(&cli.global.variable_files, &cli.global.variables)?;
+    cli.global.inputs = read_variables(&cli.global.variable_files, &cli.global.variables)?;
     if let Some(path) = cli.command.positional_blueprint() {
         cli.global.file.clone_from(path);
     }

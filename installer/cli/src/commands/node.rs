@@ -3,12 +3,14 @@
 use std::io::{ErrorKind, IsTerminal as _};
 use std::path::Path;
 
-use castrum_engine::fleet::shell;
-use castrum_engine::ops::{self, AvailabilityOptions, Context, Error, ErrorClass, LogQuery};
-use castrum_engine::reconcile::Outcome;
+use castrum_engine::ops::{self, AvailabilityOptions, LogQuery};
 use castrum_model::availability::Availability;
 use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::Outcome;
+use castrum_reconcile::fleet::shell;
 use castrum_state::text::clean;
 use castrum_transport::ExitStatus;
 
@@ -36,13 +38,13 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     };
 
     match args {
-        Node::List(filter) => Box::pin(super::inspect::get(ListKind::Nodes, filter, global)).await,
+        Node::List(filter) => super::inspect::get(ListKind::Nodes, filter, global).await,
         Node::Ssh { node, command, .. } => ssh(&load_quietly(global)?, node, command).await,
         Node::Logs { node, component, follow, lines, .. } => {
             logs(node, component.as_deref(), *lines, *follow, global).await
         }
         Node::Console(args) => machine::console(args, global).await,
-        Node::Power(args) => Box::pin(machine::power(args, global)).await,
+        Node::Power(args) => machine::power(args, global).await,
         Node::Cordon { cordon: args, dry_run } => {
             let options = options(&args.node, Availability::Cordoned, &args.reason)?;
             set_availability(&options, Terminal::approving(global, (*dry_run).into())).await
@@ -56,7 +58,7 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             let options = options(node, Availability::Active, &None)?;
             set_availability(&options, Terminal::approving(global, (*dry_run).into())).await
         }
-        Node::Replace(args) => Box::pin(replace(args, global)).await,
+        Node::Replace(args) => replace(args, global).await,
     }
 }
 

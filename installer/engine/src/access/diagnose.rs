@@ -13,16 +13,16 @@ use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::health::{Cause, ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::observed::Observed;
 use castrum_planner::record::ClusterRecord;
+use castrum_project::context::Context;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
+use castrum_reconcile::fleet::RealFleet;
+use castrum_reconcile::{endpoints, reach};
 use castrum_state::text::{chain, clean};
 use castrum_transport::{Limits, SshError};
 use futures_util::future::join_all;
 
-use super::environment::real_fleet;
+use super::fleet::real_fleet;
 use super::moved_hosts::{member_address, recorded_address};
-use crate::fleet::RealFleet;
-use crate::project::context::Context;
-use crate::reconcile::{endpoints, reach};
 
 const MAX_PROBED_NODES: usize = 5;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -201,7 +201,7 @@ async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Fai
         let output = session.check(&command, PROBE, &Limits::time_limit(time_limit)).await.map_err(failed)?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    tokio::time::timeout(time_limit, Box::pin(run)).await.unwrap_or_else(|_| {
+    tokio::time::timeout(time_limit, run).await.unwrap_or_else(|_| {
         let message = format!("{} did not respond within {} seconds", endpoint.address, time_limit.as_secs());
         Err(Failure::transient(message)
             .with_hint("check that the machine is running, and that no firewall drops the packets"))

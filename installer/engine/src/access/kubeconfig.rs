@@ -15,6 +15,12 @@ use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
 use castrum_planner::record::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::{check_replaceable, write_file};
+use castrum_project::pin::{Fetcher, PinError};
+use castrum_project::stack_features::require_kubernetes;
+use castrum_reconcile::reach;
 use castrum_software::kubernetes::connection;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::{Project, login_name};
@@ -30,14 +36,9 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::admin_cert::{expiry, issuing_keyring};
+use super::context::ClusterAccess as _;
 use super::environment::cache;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::{check_replaceable, write_file};
 use crate::notifier::{Notifier, fetch_events};
-use crate::pin::{Fetcher, PinError};
-use crate::project::context::Context;
-use crate::project::stack_features::require_kubernetes;
-use crate::reconcile::reach;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The file in `.castrum/` with the `HOST:PORT` at which the API was last reached.
@@ -100,8 +101,7 @@ pub async fn issue_kubeconfig(
         (server.to_owned(), None)
     } else {
         let probe = Probe { ca: &ca, identity: &identity };
-        let (address, is_reachable) =
-            Box::pin(find_server(context, &record, &probe, options.reuse_server)).await?;
+        let (address, is_reachable) = find_server(context, &record, &probe, options.reuse_server).await?;
         let unreachable = (!is_reachable).then(|| unreachable_error(&context.blueprint, &address));
         (format!("https://{address}"), unreachable)
     };
@@ -232,7 +232,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
     let version = context.platform().pinned_version(&pins).unwrap_or(&context.stack.version);
     let platform = OperatorPlatform::CURRENT;
     if platform != OperatorPlatform::Linux(pins.architecture) {
-        let installed = Box::pin(Tool::Kubectl.install(&cache, version, platform, &choice.mirrors)).await;
+        let installed = Tool::Kubectl.install(&cache, version, platform, &choice.mirrors).await;
         return installed.map_err(|error| Error {
             message: "failed to download kubectl".to_owned(),
             ..PinError::from(error).into()
@@ -245,7 +245,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
         sources.retain(|name, _| *name == kubectl);
         let events = fetch_events(notifier);
         let fetcher = Fetcher::new(&context.blueprint, &cache, &events);
-        Box::pin(fetcher.bundle_missing(&sources, &mut pins, &BTreeSet::new())).await?;
+        fetcher.bundle_missing(&sources, &mut pins, &BTreeSet::new()).await?;
     }
     cache.program(&bundle.digest, "bin/kubectl").with_class(ErrorClass::Other)
 }

@@ -9,12 +9,13 @@ use std::net::IpAddr;
 use castrum_model::names::{NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost, ObservedResource};
 use castrum_planner::record::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_state::text::clean;
 use itertools::Itertools;
 
-use crate::error::Error;
+use super::context::ClusterAccess as _;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 type Hosts = BTreeMap<ResourcePath, ExistingMachine>;
 
@@ -183,7 +184,7 @@ pub(crate) async fn follow_moved_hosts(
     record: Option<&mut ClusterRecord>,
 ) -> Result<Vec<MovedHost>, Error> {
     let Some(record) = record else { return Ok(Vec::new()) };
-    let (moved, warnings) = Box::pin(find_moved_hosts(context, record)).await?;
+    let (moved, warnings) = find_moved_hosts(context, record).await?;
     for warning in &warnings {
         notifier.note(warning);
     }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::{health, refusals};
 
+use super::deadline::within;
 use super::kubernetes::kubernetes;
 use super::moved_hosts::recorded_address;
 use super::preview::Preview;
-use super::within;
-use crate::error::Error;
-use crate::project::context::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -34,7 +34,7 @@ pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<S
         found.extend(health::cluster_faults(&cluster.client).await?);
         Ok::<_, Error>(())
     };
-    let outcome = within(TIMEOUT, Box::pin(read)).await;
+    let outcome = within(TIMEOUT, read).await;
     if let Err(error) = outcome {
         found.push(format!("the cluster's objects were not all checked: {}", error.summary()));
     }

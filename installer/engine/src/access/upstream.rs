@@ -9,12 +9,12 @@ use castrum_config::stack::{minor_of, next_version, release_of};
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
 use castrum_planner::record::{LockedComponent, Pins};
+use castrum_project::error::Error;
+use castrum_project::pin::unpinned;
+use castrum_project::platform::PlatformSpec;
 use futures_util::future::try_join_all;
-
-use crate::error::Error;
-use crate::pin::unpinned;
-use crate::project::platform::PlatformSpec;
 use servers::ReleaseServers;
+
 pub(crate) use servers::packaged_version_hint;
 
 /// Returns `version`, or upstream's newest patch release if `version` has no patch number.
@@ -44,7 +44,7 @@ pub(crate) async fn resolve_for_apply(
     let before = pins.clone();
     let version = exact_version(platform, &platform.stack_version(pins)?, pins).await?;
     platform.pin_stack(pins, &version);
-    Box::pin(resolve(platform, &before, pins, None)).await
+    resolve(platform, &before, pins, None).await
 }
 
 /// Returns new pins for the upstream components, for the version of the stack in `next`. `upgraded` has the components

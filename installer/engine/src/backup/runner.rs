@@ -7,20 +7,22 @@ use std::sync::Arc;
 use castrum_backup::Store;
 use castrum_kube_api::backups::{BackupJob, JobResult, JobStage, JobTask, Outcome, RestoreItem};
 use castrum_model::backup::{Backup, BackupReason, Verification};
+use castrum_model::names::ComponentName;
+use castrum_model::volumes::ClaimName;
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_software::kubernetes::backups;
 use castrum_state::text::clean;
 use itertools::Itertools;
 
 use super::components::Snapshotter;
-use super::recovery::write_recovery_files;
-use super::{
-    Selection, backs_up_volumes, components_with_backups, refuse_during_restore, require_volume_backups,
+use super::preconditions::{
+    backs_up_volumes, components_with_backups, refuse_during_restore, require_volume_backups,
 };
-use crate::access::backup_store::{BackupSource, OpenStore, own_store};
+use super::recovery::write_recovery_files;
+use super::store::{BackupSource, OpenStore, own_store};
 use crate::access::kubernetes::kubernetes;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 /// Works with one store on behalf of one command.
 pub(crate) struct BackupRunner<'a> {
@@ -68,7 +70,7 @@ impl<'a> BackupRunner<'a> {
         notifier: &'a dyn Notifier,
         source: &BackupSource,
     ) -> Result<Self, Error> {
-        let open = Box::pin(OpenStore::open(context, source)).await?;
+        let open = OpenStore::open(context, source).await?;
         Ok(Self { context, notifier, open, current_job: Cell::default() })
     }
 
@@ -102,8 +104,8 @@ impl<'a> BackupRunner<'a> {
             Selection::Claims(claims) => (Vec::new(), Some(claims)),
             Selection::Named { components, claims } => (components, Some(claims)),
         };
-        let masters = Box::pin(Snapshotter::observe(context, notifier)).await?;
-        Box::pin(write_recovery_files(context, notifier, self.store())).await?;
+        let masters = Snapshotter::observe(context, notifier).await?;
+        write_recovery_files(context, notifier, self.store()).await?;
 
         let mut outcomes = Outcomes::default();
         for component in &components {
@@ -127,10 +129,10 @@ impl<'a> BackupRunner<'a> {
                 continue;
             };
             let test = async {
-                let masters = Box::pin(Snapshotter::observe(self.context, self.notifier)).await?;
+                let masters = Snapshotter::observe(self.context, self.notifier).await?;
                 masters.verify(self.store(), &snapshot.component, backup).await
             };
-            outcomes.push(Box::pin(test).await.map_err(|error| error.context(backup.name.as_str())));
+            outcomes.push(test.await.map_err(|error| error.context(backup.name.as_str())));
         }
         if !names.is_empty() {
             self.delegate(JobTask::Verify { backups: names }, &mut outcomes).await;
@@ -148,7 +150,7 @@ impl<'a> BackupRunner<'a> {
 
         if !outcomes.backups.is_empty() {
             let write = async { write_recovery_files(self.context, self.notifier, &self.own_store()?).await };
-            if let Err(error) = Box::pin(write).await {
+            if let Err(error) = write.await {
                 self.notifier.note(&format!("warning: the keyring was not stored: {}\n", error.summary()));
             }
         }
@@ -157,7 +159,7 @@ impl<'a> BackupRunner<'a> {
 
     /// Restores the claims that were backed up together in one job, and all others independently.
     pub(crate) async fn restore_lost(&self, items: Vec<RestoreItem>) -> Result<(), Error> {
-        let restored = Box::pin(self.await_restores()).await?;
+        let restored = self.await_restores().await?;
         let listing = self.store().list().await?;
 
         let mut groups = Vec::new();
@@ -179,7 +181,7 @@ impl<'a> BackupRunner<'a> {
         // since it was found to be lost is saved.
         let mut outcomes = Outcomes::default();
         for group in by_instant.into_values().chain(groups) {
-            outcomes.failures.extend(Box::pin(self.restore(group, true)).await.failures);
+            outcomes.failures.extend(self.restore(group, true).await.failures);
         }
         let result = outcomes.into_result("some data was not restored");
         result.map(drop).map_err(|error| Error { class: ErrorClass::Partial, ..error })
@@ -195,11 +197,10 @@ impl<'a> BackupRunner<'a> {
         let mut restored = BTreeSet::new();
         for job in jobs {
             self.notifier.note(&format!("waiting for the earlier job {}\n", job.name()));
-            let Ok(ended) = Box::pin(self.follow(job.name(), false)).await else { continue };
-            if ended.status().stage == JobStage::Succeeded {
-                restored.extend(
-                    ended.status.unwrap_or_default().results.into_iter().map(|result| result.subject),
-                );
+            let Ok(ended) = self.follow(job.name(), false).await else { continue };
+            let status = ended.status.unwrap_or_default();
+            if status.stage == JobStage::Succeeded {
+                restored.extend(status.results.into_iter().map(|result| result.subject));
             }
         }
         Ok(restored)
@@ -233,9 +234,9 @@ impl<'a> BackupRunner<'a> {
     async fn delegate(&self, task: JobTask, outcomes: &mut Outcomes) -> Vec<Outcome> {
         let run = async {
             require_volume_backups(self.context)?;
-            Ok::<_, Error>((self.own_store()?, Box::pin(self.run_job(task)).await?))
+            Ok::<_, Error>((self.own_store()?, self.run_job(task).await?))
         };
-        let (store, job) = match Box::pin(run).await {
+        let (store, job) = match run.await {
             Ok(ended) => ended,
             Err(error) => {
                 outcomes.failures.push(error);
@@ -248,7 +249,7 @@ impl<'a> BackupRunner<'a> {
             job.status.unwrap_or_default().results.into_iter().map(|result| result.outcome).collect();
         for result in &results {
             if let Outcome::Created { backup } | Outcome::Tested { backup } = result {
-                outcomes.push(Box::pin(store.get(backup)).await.map_err(Error::from));
+                outcomes.push(store.get(backup).await.map_err(Error::from));
             }
         }
         results
@@ -299,4 +300,12 @@ fn job_failures(job: &BackupJob) -> Vec<Error> {
         )));
     }
     failures
+}
+
+/// The data to back up.
+pub(crate) enum Selection {
+    All,
+    Components,
+    Claims(Vec<ClaimName>),
+    Named { components: Vec<ComponentName>, claims: Vec<ClaimName> },
 }

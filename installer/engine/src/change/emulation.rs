@@ -8,17 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
 use castrum_planner::record::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_project::pin::changed_archives;
+use castrum_project::platform::PlatformSpec;
 use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
 use castrum_state::store::Project;
 use castrum_state::text::clean;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::every_api_server;
 use crate::access::upstream;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::pin::changed_archives;
-use crate::project::context::Context;
-use crate::project::platform::PlatformSpec;
 
 fn minor(version: &str) -> Option<(u64, u64)> {
     release_of(version).as_ref().map(minor_of)
@@ -93,7 +94,7 @@ pub(crate) async fn committed_pins(platform: PlatformSpec<'_>, pins: &Pins) -> R
     platform.pin_stack(&mut next, &version);
 
     let mut resolved = changed_archives(&platform.bundle_sources(&next)?, &next);
-    resolved.extend(Box::pin(upstream::resolve(platform, pins, &next, None)).await?);
+    resolved.extend(upstream::resolve(platform, pins, &next, None).await?);
     upgrade_pins(&mut next, resolved);
     next.previous_version = pins.emulated_version().map(str::to_owned);
     Ok(next)

@@ -10,13 +10,16 @@ use castrum_planner::firewall::revoked_admin_access;
 use castrum_planner::observed::Observed;
 use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_planner::wireguard;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::stack_secrets::pin_secrets;
+use castrum_project::version_notes::ClusterAge;
+use castrum_reconcile::Engine;
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
 use castrum_software::security;
 
 use super::administrators::{self, AdministratorChange};
-use super::backups::plan::plan_claims;
-use super::backups::{bucket, upgrade};
 use super::billing::billed_items;
 use super::data_loss::plan_data_changes;
 use super::emulation::{review_minor_upgrade, select_emulation};
@@ -24,6 +27,7 @@ use super::frontend::Frontend;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use super::safeguards::{refuse_fixed_settings, refuse_overlaps};
+use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
@@ -32,13 +36,10 @@ use crate::access::refusals::find_refusals;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
-use crate::backup::rebuild_warning;
-use crate::error::Error;
+use crate::backup::preconditions::rebuild_warning;
+use crate::backup::stages::plan::plan_claims;
+use crate::backup::stages::{bucket, upgrade};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::stack_secrets::pin_secrets;
-use crate::project::version_notes::ClusterAge;
-use crate::reconcile::Engine;
 use crate::software::Software;
 
 /// An intent, with the observation that it was planned against.
@@ -68,7 +69,7 @@ pub(crate) async fn prepare<'a>(
         options.retry |= saved.retry;
         options.delete_volumes = saved.delete_volumes;
     }
-    Box::pin(follow_lock_file(context, notifier, &mut intent)).await?;
+    follow_lock_file(context, notifier, &mut intent).await?;
     let record = planned_record(context, notifier, &mut intent).await?;
 
     let mut software = None;
@@ -77,12 +78,12 @@ pub(crate) async fn prepare<'a>(
         software = Some(Software::load(context, pins).await?);
     }
 
-    let mut preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
+    let mut preview = observe(context, notifier, record.as_ref(), &intent).await?;
     let administrator_change = plan_keys(context, &mut preview, intent.goal)?;
     let mut report = preview.plan(notifier, context.platform(), &context.document, record.as_ref())?;
     let mut kept_passwords = BTreeSet::new();
     if let Some(software) = &software {
-        report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
+        report.software = software.plan(context, &preview, intent.options.delete_volumes).await?;
         if intent.goal.is_unattended() {
             report.software.postpone_changes_that_need_approval(&preview.desired.state);
         }
@@ -95,9 +96,9 @@ pub(crate) async fn prepare<'a>(
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
 
     report.data_loss.skips_backup = skips_backup;
-    Box::pin(plan_data_changes(context, &preview, &mut report)).await?;
+    plan_data_changes(context, &preview, &mut report).await?;
     let may_restore = intent.goal.requires_health() || intent.allows_restores;
-    Box::pin(plan_claims(context, notifier, &preview, &mut report, may_restore)).await?;
+    plan_claims(context, notifier, &preview, &mut report, may_restore).await?;
     if intent.goal.requires_health() && record.is_some() {
         bucket::warn_of_former_cluster(context, notifier, &preview).await;
     }
@@ -118,10 +119,10 @@ pub(crate) async fn prepare<'a>(
         }
     }
     if preview.may_have_api() {
-        Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
+        warn_of_refused_workloads(context, notifier, &report).await;
     }
     if let Some(record) = &record {
-        Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
+        review_minor_upgrade(context, notifier, &record.pins).await?;
     }
     Ok(Plan { context, intent, record, preview, software, kept_passwords, report })
 }
@@ -321,7 +322,7 @@ async fn observe(
     let mut current = record.cloned().map_or_else(|| context.record_or_new(), Ok)?;
     let upstream = resolve_for_apply(context.platform(), &mut current.pins).await?;
     current.pins.components.extend(upstream);
-    Box::pin(check_other_architectures(context.platform(), &current.pins)).await?;
+    check_other_architectures(context.platform(), &current.pins).await?;
     if record.is_some() {
         pin_secrets(context, &mut current.pins)?;
     }
@@ -340,7 +341,7 @@ async fn observe(
         engine.observe(&Desired { confirmed_lost: intent.confirmed_lost.clone(), ..desired.clone() }).await
     };
     let current = record.is_some().then_some(current);
-    let mut preview = Box::pin(preview_with(context, notifier, current, observe_sites)).await?;
+    let mut preview = preview_with(context, notifier, current, observe_sites).await?;
     preview.refuse_abandoned_machines(&context.project)?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
     if !intent.state_changes.contains(&StateChange::ClearMembers)

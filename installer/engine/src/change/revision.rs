@@ -17,42 +17,29 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::Progress;
 use castrum_planner::record::network::is_api_open;
 use castrum_planner::record::{ClusterRecord, StateChange, machine_configs};
+use castrum_project::checkout::{Checkout, Repository};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::cannot_write;
+use castrum_project::pin::changed_archives;
+use castrum_project::version_notes::ClusterAge;
+use castrum_reconcile::Engine;
 use castrum_state::keyring::Administrators;
 use castrum_state::store::Project;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::administrators::{self, AdministratorChange};
 use super::emulation::{review_minor_upgrade, select_emulation};
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
 use super::prepare::{masters_access, new_terms, newly_closed_ports};
-use super::report::PlanReport;
+use super::report::{BaseRevision, PlanReport};
 use super::safeguards::refuse_fixed_settings;
+use crate::access::context::ClusterAccess as _;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
-use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::cannot_write;
-use crate::pin::changed_archives;
-use crate::project::checkout::{Checkout, Repository};
-use crate::project::context::Context;
-use crate::project::version_notes::ClusterAge;
-use crate::reconcile::Engine;
 use crate::software::Software;
 use crate::software::offline::{AssumedReleases, plan_without_cluster};
-
-/// The Git revision that a plan has taken for the cluster.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct BaseRevision {
-    /// As the command named it.
-    pub revision: String,
-    pub commit: String,
-    /// If not, the plan creates a new cluster.
-    pub has_blueprint: bool,
-    /// The subjects that only a plan against the cluster can check.
-    pub unchecked: Vec<String>,
-}
 
 /// Computes what `apply` would do with the blueprint at `path` if `revision` were applied and healthy. Reads no secret and
 /// no state, contacts no site, and writes nothing to the project. An unsafe plan is returned too.
@@ -78,7 +65,7 @@ pub async fn plan_against_revision(
             let inputs = repository.base_inputs(inputs, &base, &head)?;
             AssumedCluster::of(&Context::in_checkout(&base, &inputs)?).await
         };
-        applied = Some(Box::pin(assume).await.map_err(|error| {
+        applied = Some(assume.await.map_err(|error| {
             let hint = format!("this happened while Castrum read the base revision `{revision}`");
             base.relabel_error(error).hint(hint)
         })?);
@@ -98,7 +85,7 @@ pub async fn plan_against_revision(
     let has_new_mirrors = context.blueprint.stack.mirrors != mirrors;
     context.blueprint.stack.mirrors = mirrors;
 
-    let planned = Box::pin(plan(&context, applied.as_ref(), frontend, delete_volumes)).await;
+    let planned = plan(&context, applied.as_ref(), frontend, delete_volumes).await;
     let report = planned.map_err(|error| head.relabel_error(error))?;
     let mut unchecked = unchecked(&context, applied.as_ref(), &report);
     if has_new_mirrors {
@@ -209,7 +196,7 @@ async fn plan(
     let age = if applied.is_some() { ClusterAge::Existing } else { ClusterAge::New };
     frontend.note(&platform.version_notes(&record, age));
 
-    let preview = Box::pin(observe(context, applied, &record, frontend)).await?;
+    let preview = observe(context, applied, &record, frontend).await?;
     let existing = applied.is_some().then_some(&record);
     refuse_fixed_settings(&context.blueprint, existing, &preview)?;
     preview.masters(existing)?;
@@ -282,7 +269,7 @@ async fn planned_record(
 
     let mut record = context.existing_record()?;
     select_emulation(context.platform(), &context.project, &mut record.pins)?;
-    Box::pin(review_minor_upgrade(context, frontend, &record.pins)).await?;
+    review_minor_upgrade(context, frontend, &record.pins).await?;
     refuse_renamed(&context.blueprint, Some(&record))?;
     record.begin_site_moves(&context.blueprint);
     Ok(record)

@@ -11,6 +11,10 @@ use castrum_planner::data_loss::{Data, DataLoss};
 use castrum_planner::destroy::plan_destroy;
 use castrum_planner::plan::{Forecast, Plan, Progress};
 use castrum_planner::record::{ClusterRecord, existing_machines};
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_reconcile::cancel::Cancel;
+use castrum_reconcile::{Noop, machine_endpoint};
 use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::store::Project;
 use castrum_state::text::clean;
@@ -23,17 +27,14 @@ use super::intent::Intent;
 use super::operation::{Operation, RunResult, classify_progress};
 use super::prepare::prepare;
 use super::report::{PlanReport, removed_paths};
-use crate::access::environment::real_fleet;
+use crate::access::context::ClusterAccess as _;
+use crate::access::fleet::real_fleet;
 use crate::access::kubeconfig::remove_kubeconfigs;
 use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::moved_hosts::{find_moved_hosts, member_address};
 use crate::access::preview::{Preview, preview};
 use crate::access::site_preflight::preflight;
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::reconcile::{Noop, machine_endpoint};
 
 const FIND_WORKLOAD: &str = include_str!("find-workload.sh");
 const SEARCH_TIMEOUT: Duration = Duration::from_mins(1);
@@ -53,17 +54,17 @@ impl<'a> StartOver<'a> {
             return Ok(None);
         }
 
-        for host in Box::pin(find_moved_hosts(context, &record)).await?.0 {
+        for host in find_moved_hosts(context, &record).await?.0 {
             host.record(&mut record);
         }
-        let preview = Box::pin(preview(context, &Silent, Some(record.clone()))).await?;
+        let preview = preview(context, &Silent, Some(record.clone())).await?;
         if preview.newer_state.is_some() || !preview.observed.unobserved.is_empty() {
             return Ok(None);
         }
 
         let found = Self { context, record, preview };
-        let Some(obstacle) = Box::pin(found.find_obstacle()).await else { return Ok(None) };
-        if let Err(error) = Box::pin(found.require_unused()).await {
+        let Some(obstacle) = found.find_obstacle().await else { return Ok(None) };
+        if let Err(error) = found.require_unused().await {
             frontend.note(&format!(
                 "note: the first `apply` never finished, but Castrum does not start over: {}\n",
                 error.summary()
@@ -187,7 +188,7 @@ impl<'a> StartOver<'a> {
         preflight(&self.preview, operation.frontend).await?;
         let approval = approve_start_over(operation.frontend, &self.report())?;
         // The prompt may have been open for long.
-        Box::pin(self.require_unused()).await?;
+        self.require_unused().await?;
 
         let Self { context, record, preview } = self;
         let operation = operation.nested(context, "start-over");

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::plan::FailureArea;
 use castrum_planner::record::Attribute;
+use castrum_project::error::{Error, ErrorClass};
 
 use super::checked_plan;
 use super::emulation::before_upgrade;
@@ -14,7 +15,6 @@ use super::intent::{Goal, Intent};
 use super::operation::Operation;
 use super::prepare::Plan;
 use crate::access::health::observe_api;
-use crate::error::{Error, ErrorClass};
 
 pub(super) struct UpgradeGuard {
     previous_version: String,
@@ -56,7 +56,7 @@ impl UpgradeGuard {
             Error::new(ErrorClass::Health, format!("the rollback to {version} did not finish: {cause}"))
                 .hint("check `castrum status`, revert `stack.version`, and run `castrum apply`")
         };
-        let outcome = match Box::pin(self.roll_back(operation)).await {
+        let outcome = match self.roll_back(operation).await {
             Ok(undone) => {
                 result.record = undone.record;
                 match undone.run.failure {

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
 use castrum_kube_api::images::REGISTRY_NAME;
-pub use castrum_kube_api::images::StoredImage;
 use castrum_model::os::Architecture;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::inventory::image_users;
 use castrum_software::kubernetes::scope::Scope;
 use castrum_software::recipe::split_image;
@@ -17,9 +18,9 @@ use crate::access::push_port::PushPort;
 use crate::access::user::UserAccess;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
-use crate::error::Error;
-use crate::project::context::Context;
 use crate::software::registry::{PushedImage, Registry, push_history};
+
+pub use castrum_kube_api::images::StoredImage;
 
 const ARCHIVE_HINT: &str = "create an archive with `docker save --output FILE IMAGE`";
 
@@ -164,9 +165,7 @@ pub async fn delete_image(
     parse_image(options.image)?;
     let registry = Registry::connect(context, frontend).await?;
 
-    let users = Box::pin(async {
-        Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.client, &Scope::All).await?)
-    });
+    let users = async { Ok::<_, Error>(image_users(&kubernetes(context).await?.client, &Scope::All).await?) };
     let deleted = approve_deletion(frontend, options, registry.list().await?, users).await?;
 
     if let Some(last) = deleted.last() {
@@ -186,11 +185,11 @@ pub async fn delete_image_as_user(
     // No push has the time 0, so this only checks the permission.
     port.delete(name, tag, 0).await?;
 
-    let users = Box::pin(async {
+    let users = async {
         let namespace = name.split_once('/').map_or("default", |(namespace, _)| namespace);
         let scope = access.including(namespace).scope(None).await?;
         Ok::<_, Error>(image_users(&access.client, &scope).await?)
-    });
+    };
     let deleted = approve_deletion(frontend, options, push_history(port.list().await?), users).await?;
 
     if let Some(last) = deleted.last() {

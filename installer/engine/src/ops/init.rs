@@ -14,16 +14,16 @@ use castrum_download::debian_mirror;
 use castrum_model::names::{ClusterName, Role};
 use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
 use castrum_model::resource::ExistingMachine;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::providers::ssh_options;
 use castrum_provider_ssh::{SshOptions, SurveyedHost};
 use castrum_transport::{Auth, RouteRequest, parse_destination};
 use itertools::Itertools;
 
 use crate::access::preview::preview;
 use crate::access::site_preflight::preflight;
-use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
-use crate::project::providers::ssh_options;
 
 /// The networks in which a container range is placed if its default is in use (RFC 1918 and RFC 6598).
 const SPARE_NETWORKS: [&str; 3] = ["10.192.0.0/10", "172.16.0.0/12", "100.64.0.0/10"];
@@ -58,7 +58,7 @@ pub async fn blueprint_for_hosts(
             host_key: None,
             node_name: None,
         };
-        let mut host = Box::pin(SurveyedHost::read(&options, machine, trusts)).await?;
+        let mut host = SurveyedHost::read(&options, machine, trusts).await?;
         host.machine.public_address = sites::public_address(&host).await;
 
         if let Some(index) = hosts.iter().position(|other| other.identity == host.identity) {
@@ -68,7 +68,7 @@ pub async fn blueprint_for_hosts(
         hosts.push(host);
     }
 
-    let mirror = Box::pin(mirror_of_hosts(&options, &hosts)).await?;
+    let mirror = mirror_of_hosts(&options, &hosts).await?;
     compose(name, stack, hosts, mirror.as_deref())
 }
 
@@ -89,7 +89,7 @@ async fn mirror_of_hosts(options: &SshOptions, hosts: &[SurveyedHost]) -> Result
 /// Runs the preflight checks of a first `apply` for the blueprint `text`, as if it were at `path`.
 pub async fn check_new_blueprint(path: &Path, text: &str, notifier: &dyn Notifier) -> Result<(), Error> {
     let context = Context::from_bytes(path, text.as_bytes(), &VariableInputs::default())?;
-    let preview = Box::pin(preview(&context, notifier, None)).await?;
+    let preview = preview(&context, notifier, None).await?;
     preflight(&preview, notifier).await.map(drop)
 }
 

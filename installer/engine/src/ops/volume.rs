@@ -7,6 +7,8 @@ use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
 use castrum_model::volumes::{LocalVolume, StorageReport, VolumeGroup};
 use castrum_planner::volume_moves::{PlannedMove, choose_target};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
 use schemars::JsonSchema;
@@ -19,8 +21,6 @@ use crate::access::volumes::{
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::operation::{Operation, unless_forced};
-use crate::error::Error;
-use crate::project::context::Context;
 
 #[derive(Serialize, JsonSchema)]
 pub struct VolumeInfo {
@@ -148,7 +148,7 @@ pub async fn cancel_move(context: &Context, frontend: &dyn Frontend, name: &str)
         return Ok(false);
     };
     approve(frontend, Confirmation::Implied(&format!("This cancels the move of {name}.")))?;
-    volume_moves::cancel(&Box::pin(kubernetes(context)).await?.client, running.name()).await?;
+    volume_moves::cancel(&kubernetes(context).await?.client, running.name()).await?;
 
     let cancel = frontend.cancellation();
     let mover = Mover { context, cancel: &cancel, report: &|line| frontend.note(&format!("{line}\n")) };

@@ -81,8 +81,8 @@ mod tests {
     fn stack_has_the_derived_definitions() {
         let stack = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../blueprints/stacks/kubernetes");
         for (file, definition) in [
-            ("backup/backup-job.yaml.hbs", BackupJob::crd()),
-            ("local-volumes/volume-move.yaml.hbs", VolumeMove::crd()),
+            ("storage/backup/backup-job.yaml.hbs", BackupJob::crd()),
+            ("storage/local-volumes/volume-move.yaml.hbs", VolumeMove::crd()),
         ] {
             // The order of the keys must not depend on the features of `serde_json`.
             let mut definition = serde_json::to_value(definition).unwrap();

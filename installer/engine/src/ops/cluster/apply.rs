@@ -1,5 +1,10 @@
 //! `plan` and `apply`.
 
+use castrum_project::blueprint_edit::BlueprintEdit;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+
+use crate::access::context::ClusterAccess as _;
 use crate::access::site_preflight::is_cloud;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -10,10 +15,7 @@ use crate::change::prepare::{Plan, prepare};
 use crate::change::report::PlanReport;
 use crate::change::safeguards::warn_about_state;
 use crate::change::start_over::StartOver;
-use crate::error::Error;
 use crate::offline_bundle::OfflineBundle;
-use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::Context;
 
 /// Computes what [`apply`] would do. An unsafe plan is returned too, so that it can be shown:
 /// see [`PlanReport::check`].
@@ -22,7 +24,7 @@ pub async fn plan(
     frontend: &dyn Frontend,
     options: ApplyOptions,
 ) -> Result<PlanReport, Error> {
-    if let Some(unfinished) = Box::pin(StartOver::find(context, frontend)).await? {
+    if let Some(unfinished) = StartOver::find(context, frontend).await? {
         return Ok(unfinished.report());
     }
 
@@ -55,9 +57,9 @@ pub async fn apply(
     let operation = Operation::begin(context, frontend, "apply")?;
     // A saved plan approves no second one.
     if options.saved.is_none()
-        && let Some(unfinished) = Box::pin(StartOver::find(context, frontend)).await?
+        && let Some(unfinished) = StartOver::find(context, frontend).await?
     {
-        Box::pin(unfinished.remove(&operation)).await?;
+        unfinished.remove(&operation).await?;
     }
 
     let mut bundle = None;

@@ -10,10 +10,16 @@ use castrum_model::names::ResourceKind;
 use castrum_planner::desired::machine_warnings;
 use castrum_planner::observed::Observed;
 use castrum_planner::record::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
+use castrum_project::variables::refuse_omitted_variables;
+use castrum_reconcile::{Engine, Noop, Sites};
 use castrum_state::text::clean;
 use itertools::Itertools;
 use tokio::time::timeout;
+use workloads::WorkloadResources;
 
+use crate::access::context::ClusterAccess as _;
 use crate::access::preview::preview;
 use crate::access::site_preflight::{is_cloud, refuse_inaccessible_clouds};
 use crate::change::applied::update_last_apply;
@@ -21,11 +27,6 @@ use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
 use crate::change::start_over::clear_node_state;
-use crate::error::Error;
-use crate::project::context::Context;
-use crate::project::variables::refuse_omitted_variables;
-use crate::reconcile::{Engine, Noop, Sites};
-use workloads::WorkloadResources;
 
 const STATE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -42,7 +43,7 @@ pub async fn destroy(
     context.refuse_other_keyring(Some(&record))?;
     // A variable may select the region or account in which the resources are.
     refuse_omitted_variables(&context.document, &record.pins)?;
-    Box::pin(refuse_stale_state(context, frontend, &record)).await?;
+    refuse_stale_state(context, frontend, &record).await?;
     let sites = context.sites(&record).await?;
     refuse_inaccessible_clouds(&sites).await?;
 
@@ -64,7 +65,7 @@ pub async fn destroy(
     if let Some(settings) = &context.blueprint.backup
         && inventory.machine_paths().next().is_some()
     {
-        let obstacle = Box::pin(final_backup::find_obstacle(context, frontend, &record)).await;
+        let obstacle = final_backup::find_obstacle(context, frontend, &record).await;
         takes_backup = obstacle.is_none();
         warnings.push(format!("the backups in `{}` stay; keep the recovery key to read them", settings.to));
         warnings.push(match obstacle {
@@ -75,7 +76,7 @@ pub async fn destroy(
 
     let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
     if takes_backup {
-        Box::pin(final_backup::take(context, frontend)).await?;
+        final_backup::take(context, frontend).await?;
     }
 
     // `watch` must not rebuild a cluster whose deletion was interrupted.

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use castrum_model::backup::BackupReason;
 use castrum_planner::record::ClusterRecord;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 
-use crate::access::within;
-use crate::backup::{BackupRunner, Selection, defect_warning, has_controller, refuse_during_restore};
+use crate::access::deadline::within;
+use crate::backup::choice::defect_warning;
+use crate::backup::preconditions::{has_controller, refuse_during_restore};
+use crate::backup::runner::{BackupRunner, Selection};
 use crate::change::frontend::Frontend;
-use crate::error::Error;
-use crate::project::context::Context;
 
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -25,7 +27,7 @@ pub(super) async fn find_obstacle(
     if let Err(refusal) = refuse_during_restore(record) {
         return Some(refusal.message);
     }
-    match within(API_TIMEOUT, Box::pin(has_controller(context))).await {
+    match within(API_TIMEOUT, has_controller(context)).await {
         Ok(true) => None,
         Ok(false) => Some("the cluster has no backup controller".to_owned()),
         Err(error) => Some(format!("the Kubernetes API is unreachable: {}", error.summary())),
@@ -36,7 +38,7 @@ pub(super) async fn find_obstacle(
 pub(super) async fn take(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
     let work = async {
         let runner = BackupRunner::open_default(context, frontend).await?;
-        let create = Box::pin(runner.create(Selection::All, BackupReason::BeforeChange));
+        let create = runner.create(Selection::All, BackupReason::BeforeChange);
         let outcomes = runner.until_cancelled(&frontend.cancellation(), create).await?;
         let backups = outcomes.into_result("failed to back up some data")?;
 
@@ -44,7 +46,7 @@ pub(super) async fn take(context: &Context, frontend: &dyn Frontend) -> Result<(
         frontend.note(&defects);
         if defects.is_empty() { Ok(()) } else { Err(Error::refused("some backups may be inconsistent")) }
     };
-    Box::pin(work).await.map_err(|error: Error| {
+    work.await.map_err(|error: Error| {
         error
             .context("nothing was deleted, because the final backup failed")
             .hint("remove the cause; or pass `--skip-backup` to rely on the backups that are stored by now")

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
+use castrum_reconcile::cancel::Cancel;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::cloud::{self, WorkloadResource};
 use castrum_state::text::clean;
 use tokio::time::sleep;
 
+use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
-use crate::access::within;
-use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
 const LISTING_TIMEOUT: Duration = Duration::from_mins(1);
 /// Kubernetes waits six minutes before it detaches a disk from a dead node.
@@ -29,12 +29,12 @@ pub(super) struct WorkloadResources {
 impl WorkloadResources {
     pub(super) async fn observe(context: &Context, keep_all: bool) -> Result<Self, Error> {
         let observe = async {
-            let cluster = Box::pin(kubernetes(context)).await?;
+            let cluster = kubernetes(context).await?;
             let all = cloud::list(&cluster.client).await?;
             let (kept, deleted) = all.into_iter().partition(|resource| keep_all || resource.is_retained());
             Ok(Self { cluster, deleted, kept })
         };
-        within(LISTING_TIMEOUT, Box::pin(observe)).await
+        within(LISTING_TIMEOUT, observe).await
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {

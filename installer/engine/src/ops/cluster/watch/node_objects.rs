@@ -6,15 +6,16 @@ use std::time::Duration;
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::scheduling::{is_node_ready, label};
 use castrum_model::names::NodeName;
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_software::kubernetes::autoscaling::read_nodes;
 use castrum_software::kubernetes::out_of_service::delete_unless_ready;
+use castrum_watch::policy::{Readiness, WatchedNode};
 
-use super::policy::{Readiness, WatchedNode};
 use super::scaling::simulated_objects;
+use crate::access::context::ClusterAccess as _;
+use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
-use crate::access::within;
-use crate::error::Error;
-use crate::project::context::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -24,7 +25,7 @@ pub(super) async fn observe_readiness(context: &Context, nodes: &mut [WatchedNod
         return;
     }
 
-    let ready = within(TIMEOUT, Box::pin(ready_nodes(context))).await;
+    let ready = within(TIMEOUT, ready_nodes(context)).await;
     for node in nodes.iter_mut().filter(|node| node.is_down) {
         node.readiness = match &ready {
             Ok(ready) if ready.contains(node.name.as_str()) => Readiness::Ready,
@@ -53,5 +54,5 @@ pub(super) async fn delete_node(context: &Context, node: &NodeName) -> Result<()
     }
 
     let delete = async { Ok(delete_unless_ready(&kubernetes(context).await?.client, node).await?) };
-    within(TIMEOUT, Box::pin(delete)).await
+    within(TIMEOUT, delete).await
 }

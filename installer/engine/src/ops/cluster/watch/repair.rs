@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_planner::plan::Action;
 use castrum_planner::record::{ClusterState, RepairLog, StateChange};
+use castrum_project::context::Context;
+use castrum_project::error::Error;
 use castrum_provider::{FailureClass, PowerState};
+use castrum_watch::policy::{self, WatchedNode};
 use itertools::Itertools as _;
 
 use super::node_objects::{delete_node, observe_readiness};
 use super::observation::{hold, software_hold, watched_nodes};
-use super::policy::{self, WatchedNode};
 use super::scaling::pause_failed_zones;
 use crate::access::preview::Preview;
 use crate::change::approve::approve;
@@ -21,8 +23,6 @@ use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::Plan;
 use crate::change::quorum::require_quorum_without;
-use crate::error::Error;
-use crate::project::context::Context;
 
 /// The work for one run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,7 +95,7 @@ impl Repair {
             }
         }
         if let Self::Relocate { successors } = self {
-            Box::pin(release_nodes(context, preview, successors.keys())).await?;
+            release_nodes(context, preview, successors.keys()).await?;
         }
 
         checked.change_state(StateChange::SetRepairs(log));
@@ -175,11 +175,8 @@ impl Repair {
                 record.state.apply(change);
             }
             let goal = if *self == Self::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
-            Box::pin(checked_plan(
-                operation,
-                Intent { goal, allows_restores, next: Some(record), ..Intent::default() },
-            ))
-            .await
+            checked_plan(operation, Intent { goal, allows_restores, next: Some(record), ..Intent::default() })
+                .await
         };
 
         let is_repair = !matches!(self, Self::AddNodes(_) | Self::RemoveNodes(_) | Self::UpdateOs(_));
