@@ -17,6 +17,7 @@ use super::cache::HashingWriter;
 use super::elf::{GLIBC_LIBRARIES, Version, loader};
 use super::relocate::relocate;
 use super::tree::{EntryError, Filter, Tree};
+use super::download;
 use super::{
     Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage, fetch,
     oci, pack, paths, unpack,
@@ -219,7 +220,7 @@ impl BundleJob {
     }
 
     fn add_archive(&self, tree: &mut Tree, archive: &Archive) -> Result<()> {
-        let name = fetch::file_name(&archive.url);
+        let name = download::file_name(&archive.url);
         unpack::add_archive(tree, name, &self.cached_path(name, &archive.sha256)?, archive)?;
         tree.check_parents_are_dirs()?;
         // An upstream build may need none of the libraries that a Debian build needs.

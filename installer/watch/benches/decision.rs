@@ -56,6 +56,7 @@ fn main() {
         .collect();
     let spare_nodes = nodes.split_off(NODES as usize);
     let groups = [Group {
+        paused_zones: [].into(),
         name: group,
         min: 0,
         moves_volumes: false,

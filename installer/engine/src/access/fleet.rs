@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_project::providers::ssh_options;

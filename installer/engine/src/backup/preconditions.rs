@@ -2,7 +2,7 @@
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::ComponentName;
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::kubernetes::backups;

@@ -11,7 +11,7 @@ use crate::backends::ServiceRef;
 use crate::certificates::Certificate;
 use crate::collections::{Collections, Item};
 use crate::route::{Route, RouteKey};
-use crate::traefik_objects::{item, middleware, object, resource};
+use crate::traefik_objects::{item, object, resource};
 
 /// Traefik serves nothing until it has also listed these kinds.
 const UNUSED_KINDS: [&str; 8] = [

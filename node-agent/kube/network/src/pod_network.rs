@@ -27,7 +27,6 @@ use crate::nft::Table;
 use crate::wireguard::tunnel;
 pub use desired::Args;
 use desired::{Backend, Network, NetworkNode};
-use device::uplink;
 
 pub async fn run(args: Args) -> Result<()> {
     let controller = Controller::default();

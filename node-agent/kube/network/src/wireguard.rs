@@ -38,7 +38,7 @@ use probes::Prober;
 use saved::Saved;
 use topology::Topology;
 pub use tunnel::Args;
-use tunnel::{device_mtu, is_active};
+use tunnel::device_mtu;
 
 struct Tunnel<'a> {
     args: &'a Args,

@@ -145,7 +145,6 @@ pub async fn run(storage: &Storage, masters: &Masters) -> Result<()> {
 }
 
 /// These tests run the real registry, from the Debian package `docker-registry`.
-
 #[cfg(test)]
 mod tests {
     use castrum_kube_runtime::tls::direct_client;

@@ -2,7 +2,6 @@
 //! private Unix socket.
 
 use std::fs::{File, Permissions};
-use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -9,10 +9,10 @@ use castrum_model::volumes::ClaimName;
 use futures_util::future::{join_all, try_join_all};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PostParams};
-use kube::{Api, ResourceExt as _, ResourceExt};
+use kube::{Api, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::claims::Claim;
 use super::client::{FileLocation, Frozen};

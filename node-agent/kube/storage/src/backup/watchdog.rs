@@ -45,7 +45,8 @@ impl Watchdog {
         }
     }
 
-    pub async fn guard<T>(&self, mut work: impl Future<Output = Result<T>> + Unpin) -> Result<T> {
+    pub async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut work = Box::pin(work);
         let started = Instant::now();
         let deadline = || (self.changed_at.get() + self.allowed_silence).min(started + MAX_DURATION);
         while Instant::now() < deadline() {
