@@ -165,7 +165,7 @@ pub async fn unlock(backend: &dyn StateBackend, id: &str, who: &str) -> Result<O
         WriteOutcome::Done(_) => Ok(Some(lease)),
         // The same holder renewed the lease in the meantime, so retry.
         WriteOutcome::Superseded(record) if record.lease.as_ref().is_some_and(|lease| lease.id == id) => {
-            unlock(backend, id, who).await
+            Box::pin(unlock(backend, id, who)).await
         }
         WriteOutcome::Superseded(_) => Ok(None),
         WriteOutcome::Unknown(error) => Err(error),
