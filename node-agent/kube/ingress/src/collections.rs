@@ -14,7 +14,7 @@ use http::{StatusCode, Uri};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::api::ObjectMeta;
 use kube::core::{ApiResource, DynamicObject, TypeMeta};
-use kube::{Resource, ResourceExt as _};
+use kube::{Resource, ResourceExt};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::sync::watch;
