@@ -22,15 +22,15 @@ use crate::problems::{problem_at, refuse_problems};
 
 /// The add-ons of a blueprint.
 #[derive(Default)]
-pub(super) struct AddOns {
-    pub(super) by_name: BTreeMap<String, AddOn>,
+pub(crate) struct AddOns {
+    pub(crate) by_name: BTreeMap<String, AddOn>,
     /// The supported versions of Kubernetes, for each release that has the add-on's own version of the chart.
     supported: BTreeMap<ReleaseName, VersionReq>,
 }
 
 impl AddOns {
     /// Warns about each release that does not support Kubernetes `version`. It usually works, and a refusal would block upgrades.
-    pub(super) fn check_kubernetes(&self, version: &str) -> Vec<Problem> {
+    pub(crate) fn check_kubernetes(&self, version: &str) -> Vec<Problem> {
         let Some(release) = release_of(version) else { return Vec::new() };
         let unsupported = self.supported.iter().filter(|(_, range)| !range.matches(&release));
         let warnings = unsupported.map(|(name, range)| {
@@ -44,7 +44,7 @@ impl AddOns {
 }
 
 /// Fails if the blueprint contradicts a setting that one of them needs.
-pub(super) fn expand(
+pub(crate) fn expand(
     document: &Document,
     blueprint: &mut Blueprint,
     base_dir: &Path,

@@ -41,9 +41,9 @@ type ReleasePlaintexts = BTreeMap<ReleaseName, BTreeMap<String, Value>>;
 /// The parts of a restored [`Context`] that one from a blueprint lacks.
 pub(crate) struct Applied {
     pub number: u64,
-    pub(super) plaintexts: ReleasePlaintexts,
+    pub(crate) plaintexts: ReleasePlaintexts,
     /// The master on which the command runs.
-    pub(super) local_master: Option<NodeName>,
+    pub(crate) local_master: Option<NodeName>,
 }
 
 /// The names of the fields are part of the stored format.

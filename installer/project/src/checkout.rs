@@ -21,7 +21,7 @@ use crate::files::read_blueprint;
 use crate::problems::{problem_at, refuse_problems};
 use crate::variables::{composed_document, read_variable_file};
 
-pub(super) const NOT_IN_CHECKOUT: &str = "it is not a file of the Git repository";
+pub(crate) const NOT_IN_CHECKOUT: &str = "it is not a file of the Git repository";
 const HINT: &str = "`--base` reads no ignored files, no submodules, and nothing outside the repository";
 
 /// The Git repository that contains a blueprint.
@@ -225,7 +225,7 @@ impl Checkout {
     }
 
     /// Whether `path` exists, and leads to a file or directory of the copy.
-    pub(super) fn has(&self, path: &Path) -> bool {
+    pub(crate) fn has(&self, path: &Path) -> bool {
         path.canonicalize().is_ok_and(|path| path.starts_with(&self.root))
     }
 
@@ -248,7 +248,7 @@ impl Checkout {
 
     /// Fails if the blueprint in `dir` names a stack, a chart, manifests or values that are not in the copy. Host files and
     /// scripts must be inside `dir` in any case.
-    pub(super) fn refuse_other_files(
+    pub(crate) fn refuse_other_files(
         &self,
         document: &Document,
         blueprint: &Blueprint,

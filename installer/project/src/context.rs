@@ -369,7 +369,7 @@ impl Context {
 }
 
 /// The stack in `files`, with everything that the blueprint adds to it or removes from it.
-pub(super) fn configured_stack(
+pub(crate) fn configured_stack(
     files: &StackFiles,
     blueprint: &Blueprint,
     add_ons: &BTreeMap<String, AddOn>,

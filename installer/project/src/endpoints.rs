@@ -12,7 +12,7 @@ use castrum_provider::Validation;
 const HINT: &str = "set the machine's `publicAddress` to an address of its own at which the other sites reach it; on routed \
     networks, that may be a private one";
 
-pub(super) fn check(
+pub(crate) fn check(
     blueprint: &Blueprint,
     answers: &BTreeMap<SiteName, Validation>,
     has_wireguard: bool,

@@ -70,7 +70,7 @@ fn read_files(host: &mut HostConfig, dir: &Path) -> Result<(), String> {
 }
 
 /// Resolves the file `name`, which must be inside `dir` and have at most `limit` bytes. Errors call the file `subject`.
-pub(super) fn file_inside(dir: &Path, name: &str, subject: &str, limit: u64) -> Result<PathBuf, String> {
+pub(crate) fn file_inside(dir: &Path, name: &str, subject: &str, limit: u64) -> Result<PathBuf, String> {
     let read_error = |error: std::io::Error| format!("cannot read {subject}: {error}");
     let path = dir.join(name).canonicalize().map_err(read_error)?;
     if !path.starts_with(dir.canonicalize().map_err(read_error)?) {

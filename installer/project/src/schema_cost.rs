@@ -17,19 +17,19 @@ const UNEVALUATED: [&str; 2] = ["unevaluatedItems", "unevaluatedProperties"];
 const FOR_ITEMS: [&str; 5] = ["additionalItems", "contains", "items", "prefixItems", "unevaluatedItems"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unbounded {
+pub(crate) enum Unbounded {
     TooCostly,
     /// The schema has a reference that is not a JSON pointer into the same document.
     UnknownReference,
 }
 
 /// Succeeds if `schema` can be compiled quickly.
-pub(super) fn check_compilation(schema: &Value) -> Result<(), Unbounded> {
+pub(crate) fn check_compilation(schema: &Value) -> Result<(), Unbounded> {
     Estimate::new(schema).compile(schema)
 }
 
 /// Succeeds if `value` can be validated against `schema` quickly.
-pub(super) fn check(schema: &Value, value: &Value) -> Result<(), Unbounded> {
+pub(crate) fn check(schema: &Value, value: &Value) -> Result<(), Unbounded> {
     Estimate::new(schema).visit(schema, value, 0)
 }
 

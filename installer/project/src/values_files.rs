@@ -19,7 +19,7 @@ const CIPHERTEXT_HINT: &str =
     "name the whole encrypted file, with its key `sops`, in the release's `valuesFiles`";
 
 /// Merges the files of each release into its `values`. Relative paths start at `dir`.
-pub(super) fn merge_values_files(
+pub(crate) fn merge_values_files(
     document: &Document,
     blueprint: &mut Blueprint,
     dir: &Path,

@@ -35,7 +35,7 @@ pub fn reread_variables(earlier: &VariableInputs) -> Result<VariableInputs, Erro
     Ok(inputs)
 }
 
-pub(super) fn read_variable_file(path: &Path) -> Result<Vec<u8>, Error> {
+pub(crate) fn read_variable_file(path: &Path) -> Result<Vec<u8>, Error> {
     read_blueprint(path).map_err(|error| {
         Error::usage(format!("cannot read the variable file `{}`: {}", path.display(), error.source))
     })

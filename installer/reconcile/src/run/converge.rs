@@ -26,9 +26,10 @@ use tokio::time::Instant;
 use super::contention::Contention;
 use super::endpoint::{machine_endpoint, reach};
 use super::engine::Engine;
-use super::execute::{Effect, Job, StepError, StepResult};
+use super::execute::{self, Effect, Job, StepError, StepResult};
 use super::project::UserDataByNode;
 use super::rate_limit::RateLimiter;
+use super::retry;
 
 /// How a run ended.
 #[derive(Debug)]

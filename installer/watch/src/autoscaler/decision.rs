@@ -4,6 +4,7 @@ use castrum_model::names::Timestamp;
 
 use super::simulation::Simulation;
 use super::types::{Decision, Group, Objects};
+use super::{pods, scale_down, scale_up};
 
 pub fn decide<'a>(objects: &'a Objects, groups: &'a [Group], now: Timestamp) -> Decision<'a> {
     let daemon_pods = pods::daemon_templates(&objects.daemon_sets, &objects.quotas);

@@ -20,7 +20,7 @@ use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_reconcile::cancel::Cancel;
 use castrum_watch::alert::WatchAlert;
-use castrum_watch::policy::WatchedNode;
+use castrum_watch::policy::{self, WatchedNode};
 use itertools::Itertools;
 
 use crate::access::context::ClusterAccess as _;
