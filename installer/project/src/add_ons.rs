@@ -1,6 +1,6 @@
 //! Replaces each add-on in a blueprint with its upstream chart and the settings that the chart needs.
 
-pub(crate) mod cloud;
+pub mod cloud;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -39,7 +39,7 @@ pub const CASTRUM_VERSION: &str = env!("CARGO_PKG_VERSION");
 type ReleasePlaintexts = BTreeMap<ReleaseName, BTreeMap<String, Value>>;
 
 /// The parts of a restored [`Context`] that one from a blueprint lacks.
-pub(crate) struct Applied {
+pub struct Applied {
     pub number: u64,
     pub(crate) plaintexts: ReleasePlaintexts,
     /// The master on which the command runs.

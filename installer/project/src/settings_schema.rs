@@ -32,7 +32,7 @@ pub struct Schema<'a> {
 }
 
 /// A value inside a map or list.
-pub(crate) struct Child<'a> {
+pub struct Child<'a> {
     /// The key, or the path of keys for a descendant.
     pub key: String,
     pub required: bool,

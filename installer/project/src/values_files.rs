@@ -68,7 +68,7 @@ pub(crate) fn merge_values_files(
     refuse_problems(document, &problems)
 }
 
-pub(crate) struct ValuesFile {
+pub struct ValuesFile {
     pub values: Map<String, Value>,
     /// The file's text, if it is encrypted. `values` then has ciphertexts.
     encrypted_text: Option<String>,

@@ -37,7 +37,7 @@ fn pod(number: u32, node: Option<&NodeName>, cpu: &str) -> Pod {
     match deployment % 3 {
         0 => {
             spec["affinity"] =
-                json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": rule } })
+                json!({ "podAntiAffinity": { "requiredDuringSchedulingIgnoredDuringExecution": rule } });
         }
         1 => spec["topologySpreadConstraints"] = rule,
         _ => {}

@@ -1,7 +1,6 @@
 //! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
 use castrum_engine::ops::{self, ApplyOptions, ApplyResult, PlanReport, SavedPlan, UpgradeTarget};
-use castrum_project::blueprint_edit::BlueprintEdit;
 use castrum_project::error::Error;
 use castrum_project::platform::PlatformSpec;
 
@@ -82,10 +81,10 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
-    let edit = BlueprintEdit::scale(&load_quietly(global)?, &args.groups.iter().cloned().collect())?;
+    let edit = ops::scale_edit(&load_quietly(global)?, &args.groups.iter().cloned().collect())?;
     note(&edit.context.warnings);
     let terminal = Terminal::approving_plan(global, args.approval);
-    let result = edit.apply(&terminal, "scale", ApplyOptions::default()).await?;
+    let result = ops::apply_edit(&edit, &terminal, "scale", ApplyOptions::default()).await?;
     Ok(summarize(edit.context.platform(), &result, global))
 }
 

@@ -23,8 +23,7 @@ mod volume;
 mod watch;
 
 use castrum_engine::ops;
-use castrum_project::context::Context;
-use castrum_project::error::{Error, ErrorClass};
+use castrum_project::error::Error;
 use castrum_project::variables::read_variables;
 
 use self::shared::{block_on, parse, run_on};

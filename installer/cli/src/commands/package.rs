@@ -43,7 +43,7 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
         }),
         Package::Install(args) => block_on(global, install(args, global)),
         Package::Uninstall { name, delete_volumes, approval } => block_on(global, async {
-            let edit = BlueprintEdit::uninstall(&load_quietly(global)?, name)?;
+            let edit = ops::uninstall_edit(&load_quietly(global)?, name)?;
             let options = ApplyOptions { delete_volumes: *delete_volumes, ..ApplyOptions::default() };
             apply_edit(&edit, "package uninstall", options, *approval, global).await
         }),
@@ -82,7 +82,7 @@ async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
     };
     let context = load_quietly(global)?;
     let (name, entry) = release.entry(context.repositories())?;
-    let edit = BlueprintEdit::install(&context, &name, &entry)?;
+    let edit = ops::install_edit(&context, &name, &entry)?;
     apply_edit(&edit, "package install", ApplyOptions::default(), args.approval, global).await
 }
 
@@ -100,7 +100,7 @@ async fn apply_edit(
 
     if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
-        let result = edit.apply(&terminal, verb, options).await?;
+        let result = ops::apply_edit(&edit, &terminal, verb, options).await?;
         return Ok(summarize(edit.context.platform(), &result, global));
     }
 

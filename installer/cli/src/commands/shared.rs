@@ -2,7 +2,9 @@
 
 use std::str::FromStr;
 
-use castrum_engine::ops::{self, Context, Error, ErrorClass};
+use castrum_engine::ops::{self, };
+use castrum_project::context::Context;
+use castrum_project::error::{Error, ErrorClass};
 use tokio::runtime::Runtime;
 
 use crate::args::Global;

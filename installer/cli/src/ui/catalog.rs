@@ -6,7 +6,6 @@ use std::path::Path;
 use axum::Json;
 use axum::extract::{Query, State};
 use castrum_engine::ops::{self, ApplyOptions, Frontend, NewRelease};
-use castrum_project::blueprint_edit::BlueprintEdit;
 use castrum_project::context::ChartRepositories;
 use castrum_project::error::Error;
 use itertools::Itertools;
@@ -64,7 +63,7 @@ pub async fn preview(State(worker): State<Worker>, Json(form): Json<Form>) -> Js
     }
     let preview = worker.run(async move |context, viewer| {
         let (name, entry) = form.entry(context.repositories())?;
-        let edit = BlueprintEdit::install(context, &name, &entry)?;
+        let edit = ops::install_edit(context, &name, &entry)?;
         let plan = ops::plan(&edit.context, viewer, ApplyOptions::default()).await?;
         let opts = Opts { width: 0, color: false, verbose: false, now: plan.now };
         Ok(json!({

@@ -42,6 +42,7 @@ use super::releases::ReleaseScope;
 use super::report::PlanReport;
 use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
 use super::volume_moves::Removals;
+use crate::backup::section;
 use crate::access::boot::report_failed_boots;
 use crate::access::context::ClusterAccess as _;
 use crate::access::crash_loops::CrashLoopWatch;
@@ -184,7 +185,7 @@ impl Execution<'_> {
         let is_converged = failure.is_none();
         let mut restored = Ok(());
         if is_converged || failure == Some(ErrorClass::Partial) {
-            restored = self.unless_cancelled(self.resume_backups_and_restore(is_converged)).await?;
+            restored = self.unless_cancelled(Box::pin(self.resume_backups_and_restore(is_converged))).await?;
         }
 
         let mut crashes = CrashLoopWatch::new(engine, &desired);
@@ -226,7 +227,7 @@ impl Execution<'_> {
 
         if is_converged && self.requires_health && upgrade::is_pending(context, &desired.state) {
             let backup = upgrade::finish(context, operation.frontend, plan.data_loss.skips_backup);
-            if let Err(error) = self.unless_cancelled(backup).await? {
+            if let Err(error) = self.unless_cancelled(Box::pin(backup)).await? {
                 failure.get_or_insert(ErrorClass::Software);
                 errors.push(error);
             }
@@ -507,7 +508,7 @@ fn record_outcome(
         record.state.apply(StateChange::EndRollout { components, machines });
         let mut values = declared_values(&context.blueprint, &context.document, desired);
         if upgrade::is_pending(context, &record.state) {
-            values.remove(bucket::SECTION);
+            values.remove(section::SECTION);
         }
         record.state.apply(StateChange::SetAppliedInfrastructure(values));
         let stale_sites = sites.possibly_stale(&outcome.observed);

@@ -46,7 +46,7 @@ impl Goal {
 
     /// Whether the run waits for all Nodes and releases. The other goals are narrower, so an unhealthy release does not
     /// defeat them.
-    pub(super) fn requires_health(self) -> bool {
+    pub(crate) fn requires_health(self) -> bool {
         matches!(self, Self::Apply | Self::CommitUpgrade)
     }
 

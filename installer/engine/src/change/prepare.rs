@@ -44,8 +44,8 @@ use crate::software::Software;
 
 /// An intent, with the observation that it was planned against.
 pub(crate) struct Plan<'a> {
-    pub(super) context: &'a Context,
-    pub(super) intent: Intent<'a>,
+    pub(crate) context: &'a Context,
+    pub(crate) intent: Intent<'a>,
     /// The record as the intent would leave it. `None` for a new cluster.
     pub(crate) record: Option<ClusterRecord>,
     pub(crate) preview: Preview,

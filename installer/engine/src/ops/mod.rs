@@ -19,7 +19,8 @@ pub use crate::backup::ops::delete::{cancel_backup_jobs, delete_backups};
 pub use crate::backup::ops::inspect::{list_backups, verify_backups};
 pub use crate::backup::ops::list::BackupList;
 pub use crate::backup::ops::restore::{RestoreOptions, RestoreSelection, Restored, recover_etcd, restore};
-pub use cluster::apply::{apply, plan};
+pub use cluster::apply::{apply, apply_edit, plan};
+pub use cluster::scale::scale_edit;
 pub use cluster::destroy::destroy;
 pub use cluster::os_update::{cancel_os_update, update_os};
 pub use cluster::state::{forget, unlock};
@@ -49,7 +50,7 @@ pub use node::availability::{AvailabilityOptions, set_availability};
 pub use node::console::NodeConsole;
 pub use node::power::{PowerChange, set_power};
 pub use node::replace::{cancel_replacement, replace_node};
-pub use package::{
+pub use package::{install_edit, uninstall_edit,
     NewRelease, PackageDetails, PackageInfo, PackageValue, describe_package, list_releases, release_password,
     search_packages,
 };

@@ -126,47 +126,45 @@ fn parse_value(text: &str, accepts_string: Option<bool>) -> Value {
     if spelling != text && accepts_string.unwrap_or(value.is_number()) { text.into() } else { value }
 }
 
-impl BlueprintEdit {
-    /// Adds the release `name` to a copy of the blueprint, and validates the result. Remote charts are not downloaded.
-    pub fn install(context: &Context, name: &str, entry: &Value) -> Result<Self, Error> {
-        let name: ReleaseName = name.parse().map_err(|error| {
-            Error::from_error(ErrorClass::Usage, &error).hint("choose a name with `--name`")
-        })?;
-        if context.blueprint.software.contains_key(&name) {
-            return Err(Error::usage(format!("the blueprint already has a release `{name}`"))
-                .hint("choose another name with `--name`, or edit the entry and run `castrum apply`"));
-        }
-        let edit = Self::new(context, |document| {
-            refuse_indirect_software(document)?;
-            with_release(document, name.as_str(), entry).ok_or_else(unsupported_layout)
-        })?;
-        if let Some(chart) = edit.context.charts.get(&name) {
-            refuse_plain_secrets(chart, &edit.context.blueprint.software[&name].values)?;
-        }
-        Ok(edit)
+/// Adds the release `name` to a copy of the blueprint, and validates the result. Remote charts are not downloaded.
+pub fn install_edit(context: &Context, name: &str, entry: &Value) -> Result<BlueprintEdit, Error> {
+    let name: ReleaseName = name.parse().map_err(|error| {
+        Error::from_error(ErrorClass::Usage, &error).hint("choose a name with `--name`")
+    })?;
+    if context.blueprint.software.contains_key(&name) {
+        return Err(Error::usage(format!("the blueprint already has a release `{name}`"))
+            .hint("choose another name with `--name`, or edit the entry and run `castrum apply`"));
     }
+    let edit = BlueprintEdit::new(context, |document| {
+        refuse_indirect_software(document)?;
+        with_release(document, name.as_str(), entry).ok_or_else(unsupported_layout)
+    })?;
+    if let Some(chart) = edit.context.charts.get(&name) {
+        refuse_plain_secrets(chart, &edit.context.blueprint.software[&name].values)?;
+    }
+    Ok(edit)
+}
 
-    /// Removes the release `name` from a copy of the blueprint. Fails if another release needs it.
-    pub fn uninstall(context: &Context, name: &str) -> Result<Self, Error> {
-        let software = &context.blueprint.software;
-        if !software.contains_key(name) {
-            // A similar name is never suggested, because the user would repeat a destructive command with it.
-            return Err(Error::usage(format!("the blueprint has no release {}", quote(name)))
-                .hint("`castrum package list` shows the releases")
-                .hint(
-                    "to delete the volumes that an uninstalled release kept, find them with `kubectl get pvc \
-                     --all-namespaces`, and run `kubectl delete pvc --namespace NAMESPACE NAME`",
-                ));
-        }
-        if let Some((dependent, _)) = software.iter().find(|(_, release)| release.needs.contains(name)) {
-            return Err(Error::refused(format!("cannot uninstall `{name}`, because `{dependent}` needs it"))
-                .hint(format!("uninstall `{dependent}` first, or remove `{name}` from its `needs`")));
-        }
-        Self::new(context, |document| {
-            refuse_indirect_software(document)?;
-            without_release(document, name).ok_or_else(unsupported_layout)
-        })
+/// Removes the release `name` from a copy of the blueprint. Fails if another release needs it.
+pub fn uninstall_edit(context: &Context, name: &str) -> Result<BlueprintEdit, Error> {
+    let software = &context.blueprint.software;
+    if !software.contains_key(name) {
+        // A similar name is never suggested, because the user would repeat a destructive command with it.
+        return Err(Error::usage(format!("the blueprint has no release {}", quote(name)))
+            .hint("`castrum package list` shows the releases")
+            .hint(
+                "to delete the volumes that an uninstalled release kept, find them with `kubectl get pvc \
+                 --all-namespaces`, and run `kubectl delete pvc --namespace NAMESPACE NAME`",
+            ));
     }
+    if let Some((dependent, _)) = software.iter().find(|(_, release)| release.needs.contains(name)) {
+        return Err(Error::refused(format!("cannot uninstall `{name}`, because `{dependent}` needs it"))
+            .hint(format!("uninstall `{dependent}` first, or remove `{name}` from its `needs`")));
+    }
+    BlueprintEdit::new(context, |document| {
+        refuse_indirect_software(document)?;
+        without_release(document, name).ok_or_else(unsupported_layout)
+    })
 }
 
 /// Fails unless the file itself lists all releases.

@@ -74,16 +74,14 @@ pub async fn apply(
     converge(&operation, Intent { options, next, bundle: bundle.as_ref(), ..Intent::default() }).await
 }
 
-impl BlueprintEdit {
-    /// Applies the edited blueprint. `verb` is the command's name in the journal and in the lock.
-    pub async fn apply(
-        &self,
-        frontend: &dyn Frontend,
-        verb: &'static str,
-        options: ApplyOptions,
-    ) -> Result<ApplyResult, Error> {
-        let operation = Operation::begin(&self.context, frontend, verb)?;
-        let edit = (self.after != self.before).then_some(self);
-        converge(&operation, Intent { options, edit, ..Intent::default() }).await
-    }
+/// Applies the edited blueprint. `verb` is the command's name in the journal and in the lock.
+pub async fn apply_edit(
+    edit: &BlueprintEdit,
+    frontend: &dyn Frontend,
+    verb: &'static str,
+    options: ApplyOptions,
+) -> Result<ApplyResult, Error> {
+    let operation = Operation::begin(&edit.context, frontend, verb)?;
+    let edit = (edit.after != edit.before).then_some(edit);
+    converge(&operation, Intent { options, edit, ..Intent::default() }).await
 }
