@@ -14,11 +14,14 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::cache::HashingWriter;
+use super::download;
 use super::elf::{GLIBC_LIBRARIES, Version, loader};
 use super::relocate::relocate;
 use super::tree::{EntryError, Filter, Tree};
-use super::download;
-use super::{Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage, oci, pack, paths, unpack};
+use super::{
+    Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage, oci,
+    pack, paths, unpack,
+};
 
 /// Part of the cache key. Increment it whenever the same inputs start to produce different bundle bytes.
 const FORMAT: u32 = 2;

@@ -113,8 +113,7 @@ pub async fn open(
 
 /// The SSH connections of this process. A command loads its blueprint and opens its providers many times, and `watch` does so
 /// in each pass.
-pub static SSH_POOL: LazyLock<Pool> =
-    LazyLock::new(|| Pool::with_history(Cache::default_root().join("ssh")));
+pub static SSH_POOL: LazyLock<Pool> = LazyLock::new(|| Pool::with_history(Cache::default_root().join("ssh")));
 
 /// The user's SSH configuration and identities, for the blueprint in `base_dir`.
 pub fn ssh_options(base_dir: PathBuf) -> Result<SshOptions, Error> {

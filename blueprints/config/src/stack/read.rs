@@ -8,7 +8,10 @@ use castrum_model::network::Port;
 use castrum_model::status::UNIT_CHECK;
 use serde::Deserialize;
 
-use super::{CheckTemplate, Component, PortScope, ServicePort, Stack, StackDocument, StackError, StackFiles, members, optional, source, templates, units, upgrade_order, upstream};
+use super::{
+    CheckTemplate, Component, PortScope, ServicePort, Stack, StackDocument, StackError, StackFiles, members,
+    optional, source, templates, units, upgrade_order, upstream,
+};
 use crate::blueprint::Alerts;
 
 const API_VERSION: &str = "castrum.stack/v2";

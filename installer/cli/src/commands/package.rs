@@ -100,7 +100,7 @@ async fn apply_edit(
 
     if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
-        let result = ops::apply_edit(&edit, &terminal, verb, options).await?;
+        let result = ops::apply_edit(edit, &terminal, verb, options).await?;
         return Ok(summarize(edit.context.platform(), &result, global));
     }
 

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use castrum_engine::ops::{self, };
+use castrum_engine::ops::{self};
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use tokio::runtime::Runtime;

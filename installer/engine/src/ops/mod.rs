@@ -20,9 +20,9 @@ pub use crate::backup::ops::inspect::{list_backups, verify_backups};
 pub use crate::backup::ops::list::BackupList;
 pub use crate::backup::ops::restore::{RestoreOptions, RestoreSelection, Restored, recover_etcd, restore};
 pub use cluster::apply::{apply, apply_edit, plan};
-pub use cluster::scale::scale_edit;
 pub use cluster::destroy::destroy;
 pub use cluster::os_update::{cancel_os_update, update_os};
+pub use cluster::scale::scale_edit;
 pub use cluster::state::{forget, unlock};
 pub use cluster::upgrade::{
     PinChanges, UpgradeTarget, awaits_commit, check_upgrade, commit_upgrade, rollback, upgrade,
@@ -50,9 +50,9 @@ pub use node::availability::{AvailabilityOptions, set_availability};
 pub use node::console::NodeConsole;
 pub use node::power::{PowerChange, set_power};
 pub use node::replace::{cancel_replacement, replace_node};
-pub use package::{install_edit, uninstall_edit,
-    NewRelease, PackageDetails, PackageInfo, PackageValue, describe_package, list_releases, release_password,
-    search_packages,
+pub use package::{
+    NewRelease, PackageDetails, PackageInfo, PackageValue, describe_package, install_edit, list_releases,
+    release_password, search_packages, uninstall_edit,
 };
 pub use provider_check::{
     ProviderCheckOptions, ProviderCheckResult, ProviderInfo, check_provider, list_providers,

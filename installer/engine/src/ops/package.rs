@@ -128,9 +128,9 @@ fn parse_value(text: &str, accepts_string: Option<bool>) -> Value {
 
 /// Adds the release `name` to a copy of the blueprint, and validates the result. Remote charts are not downloaded.
 pub fn install_edit(context: &Context, name: &str, entry: &Value) -> Result<BlueprintEdit, Error> {
-    let name: ReleaseName = name.parse().map_err(|error| {
-        Error::from_error(ErrorClass::Usage, &error).hint("choose a name with `--name`")
-    })?;
+    let name: ReleaseName = name
+        .parse()
+        .map_err(|error| Error::from_error(ErrorClass::Usage, &error).hint("choose a name with `--name`"))?;
     if context.blueprint.software.contains_key(&name) {
         return Err(Error::usage(format!("the blueprint already has a release `{name}`"))
             .hint("choose another name with `--name`, or edit the entry and run `castrum apply`"));

@@ -11,7 +11,9 @@ use castrum_kube_api::keys::STORAGE_NODE_LABEL;
 use castrum_kube_api::moves::VolumeMove;
 use castrum_kube_api::pods::{is_live, node_name};
 use castrum_kube_api::requests::StorageQuery;
-use castrum_kube_api::scheduling::{Cluster, allocatable, blocking_budget, is_temporary, matches_selector, taints};
+use castrum_kube_api::scheduling::{
+    Cluster, allocatable, blocking_budget, is_temporary, matches_selector, taints,
+};
 use castrum_kube_api::volumes::{Volume, VolumeState};
 use castrum_kube_runtime::api::{self, NODE_LABEL, is_cordoned, is_node_ready};
 use castrum_kube_runtime::controller::list;
