@@ -225,13 +225,8 @@ fn watch_leaves_a_cordoned_node_off_and_still_reports_nodes_that_are_down() {
 #[test]
 fn watch_rejects_options_that_it_would_ignore() {
     let project = Project::applied();
-    for command in [
-        "watch --yes",
-        "apply --yes --interval 5m",
-        "watch --interval 5",
-        "watch --replace-after 10m --allow-data-loss",
-        "watch --state bucket",
-    ] {
+    for command in ["watch --yes", "apply --yes --interval 5m", "watch --interval 5", "watch --state bucket"]
+    {
         project.run(command, 64);
     }
 }

@@ -24,15 +24,6 @@ pub struct Watch {
     /// The master on which the command runs. `watch.onMasters` passes this
     #[arg(long, value_name = "NODE", requires = "state", hide = true)]
     pub on_master: Option<NodeName>,
-    /// Options of Castrum 0.1.0, which the blueprint's sections `watch`, `backup` and `alerts` replace
-    #[arg(
-        long = "replace-after",
-        aliases = ["allow-data-loss", "max-unhealthy", "alert-command", "backup-every", "keep"],
-        hide = true,
-        num_args = 0..=1,
-        default_missing_value = ""
-    )]
-    pub removed: Vec<String>,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, &'static str> {

@@ -25,12 +25,6 @@ use crate::view::json::{self, Document};
 use crate::view::style::json_line;
 
 pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
-    if !args.removed.is_empty() {
-        return Err(Error::usage("the options for repairs, backups and alerts have moved into the blueprint")
-            .hint("add the sections `watch`, `backup` and `alerts`, which `castrum explain` describes, and run `castrum apply`")
-            .hint("then run this command without those options"));
-    }
-
     let location = match &args.state {
         Some(url) => StateLocation::in_bucket(url, args.endpoint.clone(), args.region.clone(), &global.file)?,
         None => StateLocation::of_blueprint(&global.file, &global.inputs)?,

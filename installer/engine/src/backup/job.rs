@@ -63,7 +63,7 @@ impl BackupRunner<'_> {
         self.current_job.set(Some(name.clone()));
         if backups::create_job(&cluster.client, &name, &spec).await?.is_none() {
             return Err(Error::new(ErrorClass::Platform, "the cluster has no backup controller")
-                .hint("run `castrum apply`, so that the masters run this version of Castrum"));
+                .hint("run `castrum apply`, which installs it"));
         }
         let ended = self.follow(&name, spec.store == JobStore::Attached).await;
         self.current_job.set(None);

@@ -34,7 +34,7 @@ pub(super) fn declares_controller(context: &Context) -> bool {
     context.has_kubernetes_api() && context.stack.runs(KubernetesComponent::Backup)
 }
 
-/// Whether the running cluster accepts backup jobs. One that Castrum 0.1.0 has installed does not.
+/// Whether the running cluster accepts backup jobs. One whose install was interrupted may not.
 pub(crate) async fn has_controller(context: &Context) -> Result<bool, Error> {
     Ok(declares_controller(context) && backups::accepts_jobs(&kubernetes(context).await?.client).await?)
 }

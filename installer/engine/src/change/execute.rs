@@ -52,10 +52,9 @@ use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
 use crate::access::volumes::{can_move_volumes, ready_timeout};
 use crate::backup::epoch::{adopt_epoch, publish_epoch};
-use crate::backup::section;
+use crate::backup::stages::bucket;
 use crate::backup::stages::restore::restore_claims;
 use crate::backup::stages::take::{back_up_before_irreversible, back_up_before_loss};
-use crate::backup::stages::{bucket, upgrade};
 use crate::offline_bundle::OfflineBundle;
 use crate::software::Software;
 
@@ -223,14 +222,6 @@ impl Execution<'_> {
             errors.extend(error);
         } else if !engine.cancel.is_set() {
             api = operation.run(engine, observe_api(context, &desired, observed, observed_at)).await?;
-        }
-
-        if is_converged && self.requires_health && upgrade::is_pending(context, &desired.state) {
-            let backup = upgrade::finish(context, operation.frontend, plan.data_loss.skips_backup);
-            if let Err(error) = self.unless_cancelled(Box::pin(backup)).await? {
-                failure.get_or_insert(ErrorClass::Software);
-                errors.push(error);
-            }
         }
 
         let mut diagnoses = Vec::new();
@@ -506,10 +497,7 @@ fn record_outcome(
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
         record.state.apply(StateChange::EndRollout { components, machines });
-        let mut values = declared_values(&context.blueprint, &context.document, desired);
-        if upgrade::is_pending(context, &record.state) {
-            values.remove(section::SECTION);
-        }
+        let values = declared_values(&context.blueprint, &context.document, desired);
         record.state.apply(StateChange::SetAppliedInfrastructure(values));
         let stale_sites = sites.possibly_stale(&outcome.observed);
         record.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);

@@ -71,6 +71,11 @@ pub(crate) async fn prepare<'a>(
     }
     follow_lock_file(context, notifier, &mut intent).await?;
     let record = planned_record(context, notifier, &mut intent).await?;
+    if let Some(record) = &record
+        && intent.goal.requires_health()
+    {
+        upgrade::refuse_first_release(context, &record.state)?;
+    }
 
     let mut software = None;
     if intent.goal.changes_software() {
@@ -101,9 +106,6 @@ pub(crate) async fn prepare<'a>(
     plan_claims(context, notifier, &preview, &mut report, may_restore).await?;
     if intent.goal.requires_health() && record.is_some() {
         bucket::warn_of_former_cluster(context, notifier, &preview).await;
-    }
-    if intent.goal.requires_health() && upgrade::is_pending(context, &preview.desired.state) {
-        notifier.note(&upgrade::plan_note(skips_backup));
     }
 
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
