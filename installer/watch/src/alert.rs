@@ -1,7 +1,15 @@
 //! The conditions that `watch` reports.
 
+use std::collections::BTreeMap;
+
 use castrum_kube_api::backups::ProblemKind;
 use castrum_model::names::{ComponentName, GroupName, NodeName};
+use castrum_planner::health::RootCause;
+use castrum_state::text::clean;
+
+/// A condition with its message.
+pub type Alert = (WatchAlert, String);
+pub type Alerts = BTreeMap<WatchAlert, String>;
 
 /// A condition that may need a person.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
@@ -41,4 +49,31 @@ impl WatchAlert {
             Self::ComponentUnhealthy(..) | Self::ApiUnavailable | Self::Backup(..) => None,
         }
     }
+}
+
+pub fn waiting(reason: &str) -> Alert {
+    (WatchAlert::Waiting, format!("waiting for `castrum apply`: {reason}"))
+}
+
+/// Replaces the alerts of all components that share a root cause with one that names the cause.
+pub(crate) fn merge_component_alerts(alerts: &mut Alerts, causes: &[RootCause]) {
+    for cause in causes {
+        let is_explained = |alert: &WatchAlert| {
+            let WatchAlert::ComponentUnhealthy(node, component) = alert else { return false };
+            cause.affected_components.get(component).is_some_and(|nodes| nodes.contains(node))
+        };
+        let first = alerts.keys().find(|alert| is_explained(alert)).cloned();
+
+        alerts.retain(|alert, _| !is_explained(alert));
+        alerts.extend(first.map(|alert| (alert, cause_message(cause))));
+    }
+}
+
+pub(crate) fn cause_message(cause: &RootCause) -> String {
+    let nodes = match cause.nodes.len() {
+        0..=3 => cause.nodes.join(", "),
+        count => format!("{count} nodes"),
+    };
+    let log = cause.log.as_ref().map_or_default(|line| format!("; log: {line}"));
+    clean(&format!("{}{log}; run `{}`", cause.describe(&nodes), cause.next))
 }

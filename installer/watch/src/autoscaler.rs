@@ -15,7 +15,7 @@ mod trim;
 mod types;
 
 pub use attempts::Attempts;
-pub use decision::decide;
+pub use decision::{decide, due_change};
 pub use pods::is_unschedulable;
 pub use trim::{trim_daemon_set, trim_pod};
 pub use types::{Decision, Group, Member, Objects};

@@ -11,7 +11,13 @@ use crate::markdown::{files, read, root};
 /// A module includes its children, unless they are listed themselves.
 type Layers = &'static [&'static [&'static str]];
 
-const WATCH: Layers = &[&["alert"], &["autoscaler"], &["policy"]];
+const WATCH: Layers = &[
+    &["action", "alert", "node"],
+    &["autoscaler", "pass", "unfinished"],
+    &["facts"],
+    &["policy"],
+    &["decide"],
+];
 
 const RECONCILE: Layers = &[&["cancel"], &["failure"], &["client"], &["script"], &["fleet"], &["run"]];
 

@@ -1,10 +1,8 @@
 //! `watch`: runs passes until a signal arrives, and reports their actions and alerts.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use castrum_engine::ops::{self, Activity, Confirmation, Frontend, Notifier, Report, Watch, WatchPass};
-use castrum_model::names::NodeName;
 use castrum_project::applied_inputs::StateLocation;
 use castrum_project::error::Error;
 use castrum_project::files::write_file;
@@ -13,7 +11,8 @@ use castrum_reconcile::cancel::Cancel;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::clean;
-use castrum_watch::alert::WatchAlert;
+use castrum_watch::alert::{Alerts, WatchAlert};
+use castrum_watch::pass::AlertLog;
 
 use super::shared::run_on;
 use crate::args::{self, Format, Global};
@@ -36,8 +35,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
     let runtime = ops::runtime_for_provider(None)?;
     let frontend = Unattended { global, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
     let mut watch = Watch::default();
-    let mut reporter =
-        Reporter { global, firing: BTreeMap::new(), unsent: BTreeMap::new(), has_warned: false };
+    let mut reporter = Reporter { global, alerts: AlertLog::default(), has_warned: false };
     let mut context = None;
 
     while !frontend.cancel.is_set() {
@@ -54,7 +52,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         reporter.report(&pass.unwrap_or_else(|error| failed_check(&error)));
 
         if let Some(context) = &context {
-            let send = ops::send_alerts(context, &reporter.firing, &reporter.unsent, args.interval);
+            let send = ops::send_alerts(context, &reporter.alerts, args.interval);
             let sent = run_on(ops::runtime_for_provider(None)?, Box::pin(send));
             reporter.record_delivery(&sent);
         }
@@ -87,56 +85,27 @@ fn failed_check(error: &Error) -> WatchPass {
     WatchPass { alerts: [(WatchAlert::CheckFailed, error.summary() + &hint)].into(), ..WatchPass::default() }
 }
 
-/// Whether `pass` checked the cause of `alert` and no longer found it.
-fn is_resolved(alert: &WatchAlert, pass: &WatchPass) -> bool {
-    let is_firing = |alert: &WatchAlert| pass.alerts.contains_key(alert);
-    let is_down = |node: &NodeName| is_firing(&WatchAlert::NodeDown(node.clone()));
-    let was_checked = match alert {
-        WatchAlert::NodeDown(_) | WatchAlert::ApiUnavailable => pass.has_checked_nodes,
-        WatchAlert::ReleaseUnhealthy(_) => pass.has_checked_api,
-        WatchAlert::NodeUnhealthy(node) => pass.has_checked_api && !is_down(node),
-        WatchAlert::ComponentUnhealthy(node, _) => pass.has_checked_nodes && !is_down(node),
-        _ => true,
-    };
-
-    pass.is_complete && was_checked && !is_firing(alert) && !pass.problems.contains(alert)
-}
-
 /// Prints each action, and each alert once when it fires and once when it is resolved.
 struct Reporter<'a> {
     global: &'a Global,
-    firing: BTreeMap<WatchAlert, String>,
-    /// The resolved alerts that Alertmanager may still have.
-    unsent: BTreeMap<WatchAlert, String>,
+    alerts: AlertLog,
     /// Whether the last delivery failed.
     has_warned: bool,
 }
 
 impl Reporter<'_> {
     fn report(&mut self, pass: &WatchPass) {
-        for (alert, message) in &pass.alerts {
-            self.unsent.remove(alert);
-            // Kubernetes needs longer than a heartbeat to notice a dead node, so the first diagnosis of one is not the last.
-            let is_diagnosis = matches!(alert, WatchAlert::NodeDown(_));
-            let earlier = self.firing.insert(alert.clone(), message.clone());
-            if earlier.is_none_or(|earlier| is_diagnosis && earlier != *message) {
-                self.alert(alert, "firing", message);
-            }
-        }
+        let (fired, resolved) = self.alerts.record(pass);
+        self.print_alerts(&fired, "firing");
         for action in &pass.actions {
             self.print("", action, json::WatchEvent::Action);
         }
-
-        let resolved: Vec<_> = self.firing.extract_if(.., |alert, _| is_resolved(alert, pass)).collect();
-        for (alert, message) in resolved {
-            self.alert(&alert, "resolved", &message);
-            self.unsent.insert(alert, message);
-        }
+        self.print_alerts(&resolved, "resolved");
     }
 
     fn record_delivery(&mut self, sent: &Result<(), Error>) {
         match sent {
-            Ok(()) => self.unsent.clear(),
+            Ok(()) => self.alerts.unsent.clear(),
             Err(_) if self.has_warned => {}
             Err(error) => {
                 note(&format!("warning: the alerts have not reached Alertmanager: {}\n", error.summary()));
@@ -153,13 +122,11 @@ impl Reporter<'_> {
         }
     }
 
-    fn alert(&self, alert: &WatchAlert, status: &str, message: &str) {
-        let name = alert.name();
-        self.print(
-            &format!("alert {name} {status}: "),
-            message,
-            json::WatchEvent::Alert { alert: name, status },
-        );
+    fn print_alerts(&self, alerts: &Alerts, status: &str) {
+        for (alert, message) in alerts {
+            let event = json::WatchEvent::Alert { alert: alert.name(), status };
+            self.print(&format!("alert {} {status}: ", alert.name()), message, event);
+        }
     }
 }
 
@@ -195,17 +162,5 @@ impl Frontend for Unattended<'_> {
 
     fn cancellation(&self) -> Cancel {
         self.cancel.clone()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_repair_is_resolved_while_another_change_waits() {
-        let alerts = [(WatchAlert::Waiting, String::new())].into();
-        let pass = WatchPass { alerts, is_complete: true, ..WatchPass::default() };
-        assert!(is_resolved(&WatchAlert::RepairFailed, &pass));
     }
 }

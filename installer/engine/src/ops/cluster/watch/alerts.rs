@@ -1,6 +1,5 @@
 //! Delivers the alerts of `watch` to Alertmanager.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
@@ -8,6 +7,7 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_state::text::clean;
 use castrum_watch::alert::WatchAlert;
+use castrum_watch::pass::AlertLog;
 use serde_json::{Value, json};
 
 use crate::access::admin_router::AdminRouter;
@@ -18,15 +18,11 @@ const GRACE: Duration = Duration::from_mins(30);
 
 /// Sends the alerts, with their messages, to every master's Alertmanager. Does nothing if the cluster has none.
 /// `interval` is the time until the next call.
-pub async fn send_alerts(
-    context: &Context,
-    firing: &BTreeMap<WatchAlert, String>,
-    resolved: &BTreeMap<WatchAlert, String>,
-    interval: Duration,
-) -> Result<(), Error> {
+pub async fn send_alerts(context: &Context, log: &AlertLog, interval: Duration) -> Result<(), Error> {
     let now = jiff::Timestamp::now();
     let expiry = now.saturating_add(interval + GRACE).unwrap_or(now);
-    let ends = resolved.iter().map(|entry| (entry, now)).chain(firing.iter().map(|entry| (entry, expiry)));
+    let ends =
+        log.unsent.iter().map(|entry| (entry, now)).chain(log.firing.iter().map(|entry| (entry, expiry)));
     let cluster = context.blueprint.name.as_str();
     let alerts: Vec<_> =
         ends.filter_map(|((alert, message), end)| postable(alert, message, cluster, end)).collect();

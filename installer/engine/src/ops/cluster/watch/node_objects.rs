@@ -10,7 +10,7 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::kubernetes::autoscaling::read_nodes;
 use castrum_software::kubernetes::out_of_service::delete_unless_ready;
-use castrum_watch::policy::{Readiness, WatchedNode};
+use castrum_watch::node::{Readiness, WatchedNode};
 
 use super::scaling::simulated_objects;
 use crate::access::context::ClusterAccess as _;

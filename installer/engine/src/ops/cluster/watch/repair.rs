@@ -1,213 +1,132 @@
 //! Carries out one repair, within the policy's limits.
 
-use std::collections::BTreeMap;
-
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_planner::plan::Action;
-use castrum_planner::record::{ClusterState, RepairLog, StateChange};
+use castrum_planner::plan::{Action, StepId};
+use castrum_planner::record::StateChange;
 use castrum_project::context::Context;
-use castrum_project::error::Error;
+use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::{FailureClass, PowerState};
-use castrum_watch::policy::{self, WatchedNode};
-use itertools::Itertools as _;
+use castrum_state::store::Project;
+use castrum_watch::action::Repair;
+use castrum_watch::node::WatchedNode;
+use castrum_watch::policy;
+use castrum_watch::unfinished::zone_of;
 
 use super::node_objects::{delete_node, observe_readiness};
-use super::observation::{hold, software_hold, watched_nodes};
-use super::scaling::pause_failed_zones;
+use super::observation::{plan_facts, watched_nodes};
 use crate::access::preview::Preview;
 use crate::change::approve::approve;
 use crate::change::check::CheckedPlan;
 use crate::change::checked_plan;
+use crate::change::execute::ApplyResult;
 use crate::change::frontend::Confirmation;
 use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::Plan;
 use crate::change::quorum::require_quorum_without;
 
-/// The work for one run.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Repair {
-    /// Takes the planner's steps. With other `stopped` nodes, it is another repair, which earlier failures do not delay.
-    Platform {
-        stopped: Vec<NodeName>,
-    },
-    Software,
-    Replace(NodeName),
-    /// Gives the places of reclaimed nodes to their `successors` in other zones.
-    Relocate {
-        successors: BTreeMap<NodeName, NodeName>,
-    },
-    /// Restores the claims that a replacement has left without a volume.
-    Restore,
-    AddNodes(Vec<NodeName>),
-    RemoveNodes(Vec<NodeName>),
-    /// Begins or continues the OS update of a batch.
-    UpdateOs(Vec<NodeName>),
+/// Runs the repair, and returns a sentence that describes it. `None` if there turns out to be nothing to do.
+pub(super) async fn run(
+    repair: &Repair,
+    operation: &Operation<'_>,
+    now: Timestamp,
+) -> Result<Option<String>, Error> {
+    let Operation { context, frontend, .. } = *operation;
+    let policy = &context.blueprint.watch;
+    let mut checked = plan(repair, operation, now).await?;
+
+    // This plan is from a new observation, so the policy must hold for it too.
+    let Plan { preview, report, .. } = checked.plan();
+    let facts = plan_facts(watched_nodes(&context.blueprint, preview), preview, report);
+    if let Some(reason) = policy::refusal(repair, &facts, &report.software, policy) {
+        return Err(Error::refused(reason));
+    }
+    if *repair == Repair::Restore && !report.data_loss.restores_claims() {
+        let mut log = facts.state.repairs().clone();
+        log.may_have_lost_claims = false;
+        return save(&context.project, StateChange::SetRepairs(log)).map(|()| None);
+    }
+    let created = new_machines(checked.plan());
+    let log = policy::spend_budget(&created, &facts, policy, report.now).map_err(Error::refused)?;
+
+    let removals = preview.removals();
+    let mut nodes = facts.nodes;
+    nodes.retain(|node| node.is_down && removals.contains(&preview.desired.nodes[&node.name].machine));
+    confirm_outages(context, &mut nodes).await?;
+    for node in &nodes {
+        // A master that only seems dead would keep its keys, and a volume would be in use twice.
+        if node.role == Role::Master || !report.data_loss.losses.is_empty() {
+            require_quorum_without(preview, &node.name)?;
+            power_off(preview, &preview.desired.nodes[&node.name].machine).await?;
+        }
+    }
+    if let Repair::Relocate { successors } = repair {
+        release_nodes(context, preview, successors.keys()).await?;
+    }
+
+    checked.change_state(StateChange::SetRepairs(log));
+    let approved = checked.approve(frontend, Confirmation::Implied("This repairs the cluster."))?;
+    let result = Box::pin(approved.execute(operation)).await?;
+    if let Some(class) = result.run.failure {
+        pause_failed_zones(&context.project, &result)?;
+        let platform = result.run.outcome.plan.failures.iter();
+        let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
+        let software = result.errors.iter().map(Error::summary);
+        let causes = platform.chain(software).take(1).collect();
+        return Err(Error { causes, ..Error::new(class, "the run did not complete") });
+    }
+
+    let mut log = result.record.state.repairs().clone();
+    log.end_outages(&created);
+    save(&context.project, StateChange::SetRepairs(log))?;
+    Ok(Some(repair.describe(&created)))
 }
 
-impl Repair {
-    /// Runs the repair, and returns a sentence that describes it. `None` if there turns out to be nothing to do.
-    pub(super) async fn run(
-        &self,
-        operation: &Operation<'_>,
-        now: Timestamp,
-    ) -> Result<Option<String>, Error> {
-        let Operation { context, frontend, .. } = *operation;
-        let policy = &context.blueprint.watch;
-        let mut checked = self.plan(operation, now).await?;
+/// If volumes that are already lost may not be restored, the plan leaves them out. Their node is still worth a new machine.
+async fn plan<'a>(
+    repair: &Repair,
+    operation: &Operation<'a>,
+    now: Timestamp,
+) -> Result<CheckedPlan<'a>, Error> {
+    let policy = &operation.context.blueprint.watch;
+    let plan = async |allows_restores| {
+        let mut record = operation.context.existing_record()?;
+        if let Some(change) = repair.state_change(&record.state, now) {
+            record.state.apply(change);
+        }
+        let goal = if *repair == Repair::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
+        checked_plan(operation, Intent { goal, allows_restores, next: Some(record), ..Intent::default() })
+            .await
+    };
 
-        // This plan is from a new observation, so the policy must hold for it too.
-        let Plan { preview, report, .. } = checked.plan();
-        let mut nodes = watched_nodes(&context.blueprint, preview);
-        if let Self::Replace(replaced) = self
-            && nodes.iter().any(|node| node.name == *replaced && !node.is_down)
-        {
-            return Err(Error::refused(format!("{replaced} is reachable again and was not replaced")));
-        }
-        if let Some((_, message)) =
-            hold(preview, report, &nodes, policy).or_else(|| software_hold(&report.software))
-        {
-            return Err(Error::refused(message));
-        }
+    let is_repair = !matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_) | Repair::UpdateOs(_));
+    let checked = plan(is_repair && policy.max_backup_age_seconds.is_some()).await?;
+    let Plan { report, preview, .. } = checked.plan();
 
-        let created = new_machines(checked.plan());
-        let mut log = preview.desired.state.repairs().clone();
-        if *self == Self::Restore && !report.data_loss.restores_claims() {
-            log.may_have_lost_claims = false;
-            return save_log(context, log).map(|()| None);
-        }
-        let is_reclaimed =
-            |name: &NodeName| nodes.iter().any(|node| node.name == *name && node.is_reclaimed());
-        let budgeted: Vec<_> = created.iter().filter(|name| !is_reclaimed(name)).cloned().collect();
-        if !log.spend_budget(&budgeted, policy, report.now) {
-            return Err(Error::refused(policy::budget_message(&budgeted, policy)));
-        }
-        log.may_have_lost_claims |= !created.is_empty() && policy.max_backup_age_seconds.is_some();
-
-        let removals = preview.removals();
-        nodes.retain(|node| node.is_down && removals.contains(&preview.desired.nodes[&node.name].machine));
-        confirm_outages(context, &mut nodes).await?;
-        for node in &nodes {
-            // A master that only seems dead would keep its keys, and a volume would be in use twice.
-            if node.role == Role::Master || !report.data_loss.losses.is_empty() {
-                require_quorum_without(preview, &node.name)?;
-                power_off(preview, &preview.desired.nodes[&node.name].machine).await?;
-            }
-        }
-        if let Self::Relocate { successors } = self {
-            release_nodes(context, preview, successors.keys()).await?;
-        }
-
-        checked.change_state(StateChange::SetRepairs(log));
-        let approved = checked.approve(frontend, Confirmation::Implied("This repairs the cluster."))?;
-        let result = Box::pin(approved.execute(operation)).await?;
-        if let Some(class) = result.run.failure {
-            pause_failed_zones(context, &result)?;
-            let platform = result.run.outcome.plan.failures.iter();
-            let platform = platform.map(|failure| format!("{}: {}", failure.subject, failure.reason));
-            let software = result.errors.iter().map(Error::summary);
-            let causes = platform.chain(software).take(1).collect();
-            return Err(Error { causes, ..Error::new(class, "the run did not complete") });
-        }
-
-        let mut log = result.record.state.repairs().clone();
-        log.end_outages(&created);
-        save_log(context, log)?;
-        Ok(Some(self.describe(&created)))
+    // Only a dead machine justifies a loss.
+    let scaling = preview.desired.state.scaling();
+    let is_shrinking =
+        preview.removals().iter().filter_map(ResourcePath::node).any(|node| scaling.is_leaving(&node));
+    if let Some(loss) = report.data_loss.losses.first().filter(|_| is_shrinking || !is_repair) {
+        return Err(Error::refused(format!("the change would lose {loss}")));
+    }
+    if !is_repair {
+        return Ok(checked);
     }
 
-    /// The sentence for a completed repair that has `created` machines in place of lost ones.
-    fn describe(&self, created: &[NodeName]) -> String {
-        match self {
-            Self::Software => "repaired the software".to_owned(),
-            Self::Restore => "restored the lost volumes".to_owned(),
-            Self::AddNodes(nodes) => format!("added {} for unschedulable pods", nodes.join(", ")),
-            Self::RemoveNodes(nodes) => format!("removed the unneeded {}", nodes.join(", ")),
-            Self::UpdateOs(nodes) => format!("updated the OS of {}", nodes.join(", ")),
-            Self::Relocate { successors } => {
-                let mut pairs = successors.iter().map(|(node, successor)| format!("{node} with {successor}"));
-                format!("replaced {} in another zone", pairs.join(", "))
-            }
-            _ if created.is_empty() => "repaired the cluster".to_owned(),
-            _ => format!("replaced {}", created.join(", ")),
-        }
+    let Some(obstacle) = policy::data_obstacle(&report.data_loss, policy, report.now) else {
+        return Ok(checked);
+    };
+    if !report.data_loss.losses.is_empty() || *repair == Repair::Restore {
+        return Err(Error::refused(obstacle));
     }
 
-    fn state_change(&self, state: &ClusterState, now: Timestamp) -> Option<StateChange> {
-        let mut scaling = state.scaling().clone();
-        match self {
-            Self::Platform { .. } | Self::Software | Self::Restore => None,
-            Self::Relocate { successors } => {
-                for (node, successor) in successors {
-                    scaling.substitute(node, successor, now);
-                }
-                Some(StateChange::SetScaling(scaling))
-            }
-            Self::Replace(node) => {
-                Some(StateChange::MarkForReplacement { node: node.clone(), requested: true })
-            }
-            Self::AddNodes(nodes) => {
-                for node in nodes {
-                    scaling.add(node);
-                }
-                Some(StateChange::SetScaling(scaling))
-            }
-            Self::RemoveNodes(nodes) => {
-                for node in nodes {
-                    scaling.remove(node, now);
-                }
-                Some(StateChange::SetScaling(scaling))
-            }
-            Self::UpdateOs(nodes) => {
-                let mut log = state.os_updates().clone();
-                log.begin(nodes);
-                Some(StateChange::SetOsUpdates(log))
-            }
-        }
-    }
-
-    /// If volumes that are already lost may not be restored, the plan leaves them out. Their node is still worth a new machine.
-    async fn plan<'a>(&self, operation: &Operation<'a>, now: Timestamp) -> Result<CheckedPlan<'a>, Error> {
-        let policy = &operation.context.blueprint.watch;
-        let plan = async |allows_restores| {
-            let mut record = operation.context.existing_record()?;
-            if let Some(change) = self.state_change(&record.state, now) {
-                record.state.apply(change);
-            }
-            let goal = if *self == Self::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
-            checked_plan(operation, Intent { goal, allows_restores, next: Some(record), ..Intent::default() })
-                .await
-        };
-
-        let is_repair = !matches!(self, Self::AddNodes(_) | Self::RemoveNodes(_) | Self::UpdateOs(_));
-        let checked = plan(is_repair && policy.max_backup_age_seconds.is_some()).await?;
-        let Plan { report, preview, .. } = checked.plan();
-
-        // Only a dead machine justifies a loss.
-        let scaling = preview.desired.state.scaling();
-        let is_shrinking =
-            preview.removals().iter().filter_map(ResourcePath::node).any(|node| scaling.is_leaving(&node));
-        if let Some(loss) = report.data_loss.losses.first().filter(|_| is_shrinking || !is_repair) {
-            return Err(Error::refused(format!("the change would lose {loss}")));
-        }
-        if !is_repair {
-            return Ok(checked);
-        }
-
-        let Some(obstacle) = policy::data_obstacle(&report.data_loss, policy, report.now) else {
-            return Ok(checked);
-        };
-        if !report.data_loss.losses.is_empty() || *self == Self::Restore {
-            return Err(Error::refused(obstacle));
-        }
-
-        drop(checked);
-        let checked = plan(false).await?;
-        if checked.plan().report.data_loss.losses.is_empty() {
-            Ok(checked)
-        } else {
-            Err(Error::refused(obstacle))
-        }
+    drop(checked);
+    let checked = plan(false).await?;
+    if checked.plan().report.data_loss.losses.is_empty() {
+        Ok(checked)
+    } else {
+        Err(Error::refused(obstacle))
     }
 }
 
@@ -250,12 +169,26 @@ fn new_machines(plan: &Plan<'_>) -> Vec<NodeName> {
         .collect()
 }
 
-pub(super) fn save_log(context: &Context, log: RepairLog) -> Result<(), Error> {
-    save(context, StateChange::SetRepairs(log))
+/// Pauses each group in the zones where a run has failed to create or to start one of its machines.
+fn pause_failed_zones(project: &Project, result: &ApplyResult) -> Result<(), Error> {
+    let ApplyResult { run, desired, record, .. } = result;
+    if run.failure == Some(ErrorClass::Interrupted) {
+        return Ok(());
+    }
+
+    let mut log = record.state.scaling().clone();
+    for (step, failure) in &run.outcome.observed.failures {
+        if let StepId::Ensure { path } = step
+            && let Some(node) = path.node()
+        {
+            log.record_failure(&node, zone_of(desired, &node), &failure.message, run.ended_at);
+        }
+    }
+    save(project, StateChange::SetScaling(log))
 }
 
-pub(super) fn save(context: &Context, change: StateChange) -> Result<(), Error> {
-    Ok(context.project.update_state(|record| record.state.apply(change))?)
+pub(super) fn save(project: &Project, change: StateChange) -> Result<(), Error> {
+    Ok(project.update_state(|record| record.state.apply(change))?)
 }
 
 /// Cuts the power of a machine that the plan deletes, and fails unless its provider then reports it as off. A machine that
@@ -284,16 +217,17 @@ async fn power_off(preview: &Preview, machine: &ResourcePath) -> Result<(), Erro
 pub(super) async fn reboot(
     operation: &Operation<'_>,
     preview: &Preview,
-    watched: &WatchedNode,
+    nodes: &[WatchedNode],
+    node: &NodeName,
 ) -> Result<bool, Error> {
-    let node = &watched.name;
-    confirm_outages(operation.context, &mut [watched.clone()]).await?;
+    let mut watched: Vec<_> = nodes.iter().filter(|watched| watched.name == *node).cloned().collect();
+    confirm_outages(operation.context, &mut watched).await?;
     require_quorum_without(preview, node)?;
 
     // A reboot that fails or is impossible counts too, so that the replacement follows.
     let mut log = operation.context.existing_record()?.state.repairs().clone();
     log.record_reboot(node, preview.clock.now());
-    save_log(operation.context, log)?;
+    save(&operation.context.project, StateChange::SetRepairs(log))?;
 
     let machine = &preview.desired.nodes[node].machine;
     let Some(power) = preview.sites.provider_for(machine).and_then(|provider| provider.power()) else {

@@ -1,37 +1,34 @@
-//! Gives the autoscaler its input, and turns its decisions into timers, events and runs.
+//! Gives the autoscaler its input, and turns its decisions into timers and events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use castrum_config::blueprint::{self, NodeKind};
+use castrum_config::blueprint;
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::scheduling::{allocatable, is_node_ready, label};
-use castrum_model::names::{Digest, GroupName, NodeName, Role, Timestamp};
-use castrum_model::resource::{PowerState, Size};
-use castrum_model::status::Phase;
+use castrum_model::names::{Digest, GroupName, NodeName, Timestamp};
+use castrum_model::resource::Size;
 use castrum_model::volumes::Resources;
-use castrum_planner::desired::Desired;
-use castrum_planner::plan::StepId;
-use castrum_planner::record::{JoiningNode, LeavingNode, ScalingLog, StateChange};
+use castrum_planner::record::{ScalingLog, StateChange};
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_provider::Clock as _;
 use castrum_software::kubernetes::autoscaling::{read_objects, record_event, unschedulable_pods};
 use castrum_state::clock::SystemClock;
-use castrum_watch::alert::WatchAlert;
-use castrum_watch::autoscaler::{Attempts, Decision, Group, Member, Objects, decide};
+use castrum_watch::action::Repair;
+use castrum_watch::autoscaler::{Attempts, Decision, Group, Member, Objects, decide, due_change};
+use castrum_watch::unfinished::Snapshot;
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::Resource as _;
 use tokio::time::sleep;
 
-use super::observation::Observation;
-use super::repair::{Repair, save};
+use super::observation::{scaled_groups, snapshot};
+use super::repair::save;
 use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
-use crate::access::preview::Preview;
+use crate::access::preview::preview;
 use crate::change::data_loss::observe_volumes;
-use crate::change::execute::ApplyResult;
 use crate::change::operation::Operation;
 use crate::change::volume_moves::planned_node;
 
@@ -70,7 +67,7 @@ struct Event {
 
 impl Autoscaler {
     pub(super) async fn await_unschedulable_pod(&mut self, context: &Context) {
-        if !context.has_kubernetes_api() || scaled_groups(context).next().is_none() {
+        if !context.has_kubernetes_api() || scaled_groups(&context.blueprint).next().is_none() {
             return std::future::pending().await;
         }
 
@@ -109,61 +106,54 @@ impl Autoscaler {
         self.wake_delay = Duration::ZERO;
     }
 
-    /// Returns the addition or the removal that is due. Nodes are removed only while the platform `is_intact`.
-    pub(super) async fn decide(
+    /// Advances the timers of the unneeded nodes, and returns the addition or the removal that is due.
+    pub(super) async fn run(
         &mut self,
         context: &Context,
-        observation: &Observation,
-        is_intact: bool,
+        cluster: Snapshot<'_>,
+        may_remove: bool,
     ) -> Result<Option<Repair>, Error> {
-        if scaled_groups(context).next().is_none() {
+        let Context { blueprint, project, .. } = context;
+        let Snapshot { desired, now, .. } = cluster;
+        if scaled_groups(blueprint).next().is_none() {
             return Ok(None);
         }
-        let Observation { record, preview, plan, .. } = observation;
         let mut objects = objects(context).await?;
-        let volumes = observe_volumes(context, &preview.desired).await;
+        let volumes = observe_volumes(context, desired).await;
         let volumes =
             volumes.ok_or_else(|| Error::new(ErrorClass::Platform, "the volumes cannot be listed"))?;
         let volume_nodes = volumes.into_iter().filter_map(|volume| volume.node).collect();
 
-        let mut log = record.state.scaling().clone();
-        let source = GroupSource { preview, objects: &objects, volume_nodes, now: plan.now };
+        let mut log = desired.state.scaling().clone();
+        let source = GroupSource { cluster, objects: &objects, volume_nodes };
         let groups: Vec<_> =
-            scaled_groups(context).map(|(name, group)| source.group(name, group, &mut log)).collect();
-        let futile = self.attempts.take_futile_pods(&mut objects, &groups, plan.now);
-        let mut decision = decide(&objects, &groups, plan.now);
+            scaled_groups(blueprint).map(|(name, group)| source.group(name, group, &mut log)).collect();
+        let futile = self.attempts.take_futile_pods(&mut objects, &groups, now);
+        let mut decision = decide(&objects, &groups, now);
         decision.unhelped.extend(futile.iter().map(|pod| (pod, FUTILE.to_owned())));
         self.attempts.record(&decision);
 
-        let mut added: Vec<_> = decision.additions.keys().copied().cloned().collect();
-        let may_continue = |name: &&NodeName| {
-            let node = &preview.desired.nodes[*name];
-            log.is_joining(name) && !log.is_paused(&node.group, node.zone.as_deref(), plan.now)
-        };
-        added.extend(groups.iter().flat_map(|group| group.members.keys()).filter(may_continue).cloned());
-
-        log.observe_unneeded(&if is_intact { decision.unneeded.clone() } else { BTreeSet::new() }, plan.now);
-        let due =
-            if added.is_empty() { due_removals(context, observation, &groups, &log) } else { Vec::new() };
-        save(context, StateChange::SetScaling(log))?;
+        log.observe_unneeded(&if may_remove { decision.unneeded.clone() } else { BTreeSet::new() }, now);
+        let change = due_change(&decision, &groups, blueprint, desired, &log, now);
+        save(project, StateChange::SetScaling(log))?;
 
         let reference = |name: &NodeName| {
             let node = objects.nodes.iter().find(|node| label(node, NODE_LABEL) == Some(name.as_str()))?;
             Some((name.clone(), node.object_ref(&())))
         };
-        self.leaving = due.iter().filter_map(reference).collect();
+        self.leaving = match &change {
+            Some(Repair::RemoveNodes(nodes)) => nodes.iter().filter_map(reference).collect(),
+            _ => BTreeMap::new(),
+        };
         let events = self.events(&decision);
-        self.send(context, events, plan.now).await;
+        self.send(context, events, now).await;
 
         self.groups = groups;
-        if added.is_empty() {
-            return Ok((!due.is_empty()).then_some(Repair::RemoveNodes(due)));
+        if let Some(Repair::AddNodes(added)) = &change {
+            self.groups.iter_mut().for_each(|group| group.boot(added));
+            self.wake_soon();
         }
-        for group in &mut self.groups {
-            group.boot(&added);
-        }
-        self.wake_soon();
-        Ok(Some(Repair::AddNodes(added)))
+        Ok(change)
     }
 
     /// Delays the next attempt for the nodes that a failed run has not added or removed. Returns a sentence about the failure.
@@ -173,37 +163,18 @@ impl Autoscaler {
         repair: &Repair,
         error: &Error,
     ) -> Result<String, Error> {
-        let context = operation.context;
-        let Observation { record, preview, plan, .. } =
-            Observation::take(operation, context.existing_record()?).await?;
+        let Operation { context, frontend, .. } = *operation;
+        let preview = preview(context, frontend, Some(context.existing_record()?)).await?;
+        preview.refuse_outdated_state(&context.project)?;
+        let now = preview.clock.now();
         let cause = error.summary();
-        let mut log = record.state.scaling().clone();
+        let (failed, log) = snapshot(&preview, now).fail_scaling(repair, &cause);
+        save(&context.project, StateChange::SetScaling(log))?;
 
-        let mut failed = Vec::new();
-        let mut events = Vec::new();
-        if let Repair::AddNodes(nodes) = repair {
-            failed.extend(nodes.iter().filter(|node| !has_joined(&preview, node, plan.now)));
-            for node in &failed {
-                log.record_failure(node, zone_of(&preview.desired, node), &cause, plan.now);
-                if log.is_joining(node) && !has_machine(&preview, node) {
-                    log.remove(node, plan.now);
-                }
-            }
-        } else if let Repair::RemoveNodes(nodes) = repair {
-            failed.extend(nodes.iter().filter(|node| has_machine(&preview, node)));
-            for node in &failed {
-                log.postpone_removal(node, plan.now);
-                let object = self.leaving.remove(*node);
-                events.extend(object.map(|object| Event {
-                    object,
-                    reason: "ScaleDownFailed",
-                    note: cause.clone(),
-                }));
-            }
-        }
-        // A person's `apply` could come before the next pass, and would repeat the change.
-        end_changes(context, &preview, log, plan.now)?;
-        self.send(context, events, plan.now).await;
+        let staying = failed.iter().filter_map(|node| self.leaving.remove(*node));
+        let events =
+            staying.map(|object| Event { object, reason: "ScaleDownFailed", note: cause.clone() }).collect();
+        self.send(context, events, now).await;
 
         let verb = if matches!(repair, Repair::AddNodes(_)) { "add" } else { "remove" };
         Ok(match failed.as_slice() {
@@ -258,10 +229,6 @@ impl Autoscaler {
     }
 }
 
-fn scaled_groups(context: &Context) -> impl Iterator<Item = (&GroupName, &blueprint::Group)> {
-    context.blueprint.groups.iter().filter(|(_, group)| group.autoscale.is_some())
-}
-
 async fn objects(context: &Context) -> Result<Objects, Error> {
     if context.has_kubernetes_api() {
         return Ok(read_objects(&kubernetes(context).await?.client).await?);
@@ -276,42 +243,18 @@ pub(super) fn simulated_objects(context: &Context) -> Result<Objects, Error> {
     }
 }
 
-/// As many of the nodes whose time has come as may be unavailable at once. A node with volumes leaves alone, because a
-/// volume that cannot move would keep the others too.
-fn due_removals(
-    context: &Context,
-    observation: &Observation,
-    groups: &[Group],
-    log: &ScalingLog,
-) -> Vec<NodeName> {
-    let now = observation.plan.now;
-    let due = groups.iter().flat_map(|group| {
-        let autoscale = context.blueprint.groups[&group.name].autoscale;
-        let delay = autoscale.map_or(u32::MAX, |autoscale| autoscale.remove_after_seconds);
-        group.members.iter().filter(move |(node, _)| log.is_removal_due(node, delay, now))
-    });
-    let (with_volumes, others): (Vec<_>, Vec<_>) = due.partition(|(_, member)| member.has_local_volumes);
-    let (batch, limit) = if others.is_empty() {
-        (with_volumes, 1)
-    } else {
-        (others, observation.preview.desired.limits.max_unavailable as usize)
-    };
-    batch.into_iter().take(limit).map(|(node, _)| node.clone()).collect()
-}
-
 /// Describes groups to the autoscaler.
 struct GroupSource<'a> {
-    preview: &'a Preview,
+    cluster: Snapshot<'a>,
     objects: &'a Objects,
     volume_nodes: BTreeSet<NodeName>,
-    now: Timestamp,
 }
 
 impl GroupSource<'_> {
     fn group(&self, name: &GroupName, group: &blueprint::Group, log: &mut ScalingLog) -> Group {
-        let Preview { desired, observed, .. } = self.preview;
+        let Snapshot { desired, observed, now } = self.cluster;
         let members = desired.nodes.iter().filter(|(_, node)| node.group == *name).map(|(name, node)| {
-            let is_booting = log.is_joining(name) || is_new(self.preview, name, self.now);
+            let is_booting = log.is_joining(name) || self.cluster.is_new(name);
             let member = Member {
                 booting: is_booting.then(|| planned_node(name, node).to_node(name)),
                 has_local_volumes: self.volume_nodes.contains(name),
@@ -343,8 +286,8 @@ impl GroupSource<'_> {
             allocatable: log
                 .allocatable(name, &settings)
                 .unwrap_or_else(|| estimated_allocatable(group.size)),
-            is_paused: log.pause_cause(name, self.now).is_some(),
-            paused_zones: log.paused_zones(name, self.now).into_keys().map(str::to_owned).collect(),
+            is_paused: log.pause_cause(name, now).is_some(),
+            paused_zones: log.paused_zones(name, now).into_keys().map(str::to_owned).collect(),
             members,
             spare_nodes,
         }
@@ -359,101 +302,4 @@ fn estimated_allocatable(size: Size) -> Resources {
         disk_bytes: (size.disk_gib << 30) / 10 * 8,
         pods: MAX_PODS,
     }
-}
-
-/// Whether the node has a running machine that may still be booting or installing.
-fn is_new(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
-    let Preview { desired, observed, .. } = preview;
-    let seconds = u64::from(desired.limits.boot_seconds) + u64::from(desired.limits.ready_seconds);
-    let machine = desired.nodes.get(name).and_then(|node| observed.machine(&node.machine));
-    machine.is_some_and(|machine| {
-        machine.power != PowerState::Off && now.since(machine.created_at) < seconds * 1000
-    })
-}
-
-/// Whether an agent, which need not be declared, reports all its components as healthy.
-fn is_healthy(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
-    let Preview { desired, observed, .. } = preview;
-    observed.recent_heartbeat(name, &desired.limits, now).is_some_and(|heartbeat| {
-        let phase = |component| heartbeat.status.components.get(component).map(|status| status.phase);
-        desired
-            .components(NodeKind::from(Role::Agent))
-            .iter()
-            .all(|component| phase(component) == Some(Phase::Healthy))
-    })
-}
-
-fn has_machine(preview: &Preview, name: &NodeName) -> bool {
-    preview.observed.machine_paths().any(|path| path.name == name.as_str())
-}
-
-fn has_joined(preview: &Preview, name: &NodeName, now: Timestamp) -> bool {
-    has_machine(preview, name) && is_healthy(preview, name, now)
-}
-
-/// The zone of a declared or a spare node.
-fn zone_of<'a>(desired: &'a Desired, name: &NodeName) -> Option<&'a str> {
-    desired.nodes.get(name).or_else(|| desired.spare_nodes.get(name))?.zone.as_deref()
-}
-
-/// Pauses each group in the zones where a run has failed to create or to start one of its machines.
-pub(super) fn pause_failed_zones(context: &Context, result: &ApplyResult) -> Result<(), Error> {
-    let ApplyResult { run, desired, record, .. } = result;
-    if run.failure == Some(ErrorClass::Interrupted) {
-        return Ok(());
-    }
-
-    let mut log = record.state.scaling().clone();
-    for (step, failure) in &run.outcome.observed.failures {
-        if let StepId::Ensure { path } = step
-            && let Some(node) = path.node()
-        {
-            log.record_failure(&node, zone_of(desired, &node), &failure.message, run.ended_at);
-        }
-    }
-    save(context, StateChange::SetScaling(log))
-}
-
-/// Saves `log` with the outcome of earlier additions and removals, whether their runs have ended or were stopped.
-pub(super) fn end_changes(
-    context: &Context,
-    preview: &Preview,
-    mut log: ScalingLog,
-    now: Timestamp,
-) -> Result<(), Error> {
-    let leaving = |name: &NodeName| match (has_machine(preview, name), is_healthy(preview, name, now)) {
-        (false, _) => LeavingNode::Deleted,
-        (true, true) => LeavingNode::Healthy,
-        (true, false) => LeavingNode::Unhealthy,
-    };
-    log.end_removals(leaving, now);
-
-    let joining = |name: &NodeName| {
-        if has_joined(preview, name, now) {
-            JoiningNode::Healthy
-        } else if !has_machine(preview, name) || is_new(preview, name, now) {
-            JoiningNode::Booting
-        } else {
-            JoiningNode::Failed
-        }
-    };
-    log.end_additions(joining, |name| zone_of(&preview.desired, name), now);
-    save(context, StateChange::SetScaling(log))
-}
-
-pub(super) fn alerts<'a>(
-    context: &'a Context,
-    observation: &'a Observation,
-) -> impl Iterator<Item = (WatchAlert, String)> {
-    let log = observation.record.state.scaling();
-    let now = observation.plan.now;
-    scaled_groups(context).filter_map(move |(name, _)| {
-        let everywhere = log.pause_cause(name, now).map(|cause| format!(": {cause}"));
-        let zones = log.paused_zones(name, now).into_iter();
-        let in_zones = zones.map(|(zone, cause)| format!(" in the zone {zone}: {cause}"));
-
-        let causes = everywhere.into_iter().chain(in_zones).join(";");
-        let message = format!("the group {name} has failed to grow{causes}");
-        (!causes.is_empty()).then(|| (WatchAlert::ScalingFailed(name.clone()), message))
-    })
 }

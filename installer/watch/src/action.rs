@@ -1,0 +1,92 @@
+//! The actions that `decide` can ask of the engine.
+
+use std::collections::BTreeMap;
+
+use castrum_model::names::{NodeName, Timestamp};
+use castrum_planner::record::{ClusterState, StateChange};
+
+/// The next step of a pass. Each `Observe` action fills in a part of the facts that is too costly to gather in advance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Ends the additions, removals and OS updates that earlier runs have left unfinished.
+    EndEarlierRuns,
+    /// Asks Kubernetes about the nodes that are down.
+    ObserveReadiness,
+    /// Reads the Nodes, the releases, and the volumes of the nodes that are down. With `may_taint`, first marks the Nodes of
+    /// stopped machines as out of service.
+    ObserveHealth { may_taint: bool },
+    /// Reads the pods, and runs the autoscaler. Without `may_remove`, no node counts as unneeded.
+    ObserveDemand { may_remove: bool },
+    /// Plans the releases.
+    ObserveSoftware,
+    /// Asks the nodes whether they have OS updates.
+    ObserveOsUpdates(Vec<NodeName>),
+    /// Ends the pass if it succeeds.
+    Reboot(NodeName),
+    /// Ends the pass.
+    Run(Repair),
+}
+
+/// The work for one run.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Repair {
+    /// Takes the planner's steps. With other `stopped` nodes, it is another repair, which earlier failures do not delay.
+    Platform {
+        stopped: Vec<NodeName>,
+    },
+    Software,
+    Replace(NodeName),
+    /// Gives the places of reclaimed nodes to their `successors` in other zones.
+    Relocate {
+        successors: BTreeMap<NodeName, NodeName>,
+    },
+    /// Restores the claims that a replacement has left without a volume.
+    Restore,
+    AddNodes(Vec<NodeName>),
+    RemoveNodes(Vec<NodeName>),
+    /// Begins or continues the OS update of a batch.
+    UpdateOs(Vec<NodeName>),
+}
+
+impl Repair {
+    /// The sentence for a completed repair that has `created` machines in place of lost ones.
+    pub fn describe(&self, created: &[NodeName]) -> String {
+        match self {
+            Self::Software => "repaired the software".to_owned(),
+            Self::Restore => "restored the lost volumes".to_owned(),
+            Self::AddNodes(nodes) => format!("added {} for unschedulable pods", nodes.join(", ")),
+            Self::RemoveNodes(nodes) => format!("removed the unneeded {}", nodes.join(", ")),
+            Self::UpdateOs(nodes) => format!("updated the OS of {}", nodes.join(", ")),
+            Self::Relocate { successors } => {
+                let mut pairs = successors.iter().map(|(node, successor)| format!("{node} with {successor}"));
+                format!("replaced {} in another zone", pairs.join(", "))
+            }
+            _ if created.is_empty() => "repaired the cluster".to_owned(),
+            _ => format!("replaced {}", created.join(", ")),
+        }
+    }
+
+    /// The change to the state from which the planner derives the steps of the repair.
+    pub fn state_change(&self, state: &ClusterState, now: Timestamp) -> Option<StateChange> {
+        let mut scaling = state.scaling().clone();
+        match self {
+            Self::Platform { .. } | Self::Software | Self::Restore => return None,
+            Self::Replace(node) => {
+                return Some(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+            }
+            Self::UpdateOs(nodes) => {
+                let mut log = state.os_updates().clone();
+                log.begin(nodes);
+                return Some(StateChange::SetOsUpdates(log));
+            }
+            Self::Relocate { successors } => {
+                for (node, successor) in successors {
+                    scaling.substitute(node, successor, now);
+                }
+            }
+            Self::AddNodes(nodes) => nodes.iter().for_each(|node| scaling.add(node)),
+            Self::RemoveNodes(nodes) => nodes.iter().for_each(|node| scaling.remove(node, now)),
+        }
+        Some(StateChange::SetScaling(scaling))
+    }
+}

@@ -1,0 +1,165 @@
+use castrum_model::names::ResourcePath;
+use castrum_planner::record::DownNode;
+
+use super::*;
+use crate::node::tests::cluster;
+
+/// A change to the facts, the expected action, and the names of the expected alerts.
+type Case = (fn(&mut Facts), Option<Action>, &'static [&'static str]);
+
+const NOW: Timestamp = Timestamp(3_600_000);
+
+fn policy() -> WatchPolicy {
+    WatchPolicy {
+        reboot_after_seconds: 300,
+        replace_after_seconds: 600,
+        max_replacements_per_day: 1,
+        max_unhealthy_percent: 40,
+        ..WatchPolicy::default()
+    }
+}
+
+fn name(index: usize) -> NodeName {
+    format!("nodes-{}", index + 1).parse().unwrap()
+}
+
+/// Three masters and two agents, after every observation.
+fn observed(down: &[usize]) -> Facts {
+    Facts {
+        nodes: cluster(2, down),
+        has_ended_earlier_runs: true,
+        health: Some(ClusterHealth { nodes: BTreeMap::new(), api_error: None, releases: BTreeMap::new() }),
+        scaling: Some(Ok(None)),
+        software: Some(Ok(SoftwarePlan::default())),
+        ..Facts::default()
+    }
+}
+
+/// Records that the first agent has been down for an hour.
+fn start_timer(facts: &mut Facts, rebooted_at: Option<Timestamp>) {
+    let mut log = facts.state.repairs().clone();
+    let down = DownNode { name: name(3), incarnation: Some("a".to_owned()), last_heartbeat: None };
+    log.observe([down], Timestamp(0));
+    if let Some(at) = rebooted_at {
+        log.record_reboot(&name(3), at);
+    }
+    facts.state.apply(StateChange::SetRepairs(log));
+}
+
+#[track_caller]
+fn check(start: impl Fn() -> Facts, cases: &[Case]) {
+    for (index, (change, action, alerts)) in cases.iter().enumerate() {
+        let mut facts = start();
+        change(&mut facts);
+        let decision = decide(&facts, &policy(), NOW);
+
+        let raised: Vec<_> = decision.pass.alerts.keys().map(WatchAlert::name).collect();
+        assert_eq!((&decision.action, raised.as_slice()), (action, *alerts), "case {index}");
+    }
+}
+
+#[test]
+fn healthy_cluster_is_observed_step_by_step_and_then_left_alone() {
+    check(
+        || observed(&[]),
+        &[
+            (|facts| facts.has_ended_earlier_runs = false, Some(Action::EndEarlierRuns), &[]),
+            (|facts| facts.nodes[3].readiness = Readiness::NotAsked, None, &[]),
+            (|facts| facts.health = None, Some(Action::ObserveHealth { may_taint: true }), &[]),
+            (|facts| facts.scaling = None, Some(Action::ObserveDemand { may_remove: true }), &[]),
+            (|facts| facts.software = None, Some(Action::ObserveSoftware), &[]),
+            (|facts| facts.lacks_charts = true, None, &["waiting"]),
+            (|facts| facts.scaling = Some(Err("no answer".to_owned())), None, &["check-failed"]),
+            (|_| {}, None, &[]),
+        ],
+    );
+}
+
+#[test]
+fn dead_node_is_rebooted_unless_it_may_serve_or_repairs_have_stopped() {
+    let start = || {
+        let mut facts = observed(&[3]);
+        start_timer(&mut facts, None);
+        facts
+    };
+    let deletion = |facts: &mut Facts| {
+        facts.blocked_removals.insert(ResourcePath::machine(&"here".parse().unwrap(), &name(4)));
+    };
+    let failed_reboot =
+        |facts: &mut Facts| facts.failed_reboots = [(name(3), Some("denied".to_owned()))].into();
+    check(
+        start,
+        &[
+            (|_| {}, Some(Action::Reboot(name(3))), &["node-down"]),
+            (|facts| facts.nodes[3].readiness = Readiness::NotAsked, Some(Action::ObserveReadiness), &[]),
+            (|facts| facts.nodes[3].readiness = Readiness::Ready, None, &["node-down"]),
+            (|facts| facts.nodes[3].readiness = Readiness::Unknown, None, &["node-down"]),
+            (|facts| facts.nodes[3].last_heartbeat = Some(Timestamp(1)), None, &["node-down"]),
+            (|facts| facts.nodes[3].is_cordoned = true, None, &["node-down"]),
+            (|facts| facts.nodes[3].is_local = true, None, &["node-down"]),
+            (|facts| facts.nodes = cluster(2, &[0, 3, 4]), None, &["paused"]),
+            (|facts| facts.obstacle = Some(waiting("it failed")), None, &["waiting", "node-down"]),
+            (deletion, None, &["waiting", "node-down"]),
+            (failed_reboot, None, &["node-down", "repair-failed"]),
+        ],
+    );
+}
+
+#[test]
+fn rebooted_node_is_replaced_within_the_limits_and_before_scaling() {
+    let start = || {
+        let mut facts = observed(&[3]);
+        start_timer(&mut facts, Some(Timestamp(0)));
+        facts
+    };
+    let spend_budget = |facts: &mut Facts| {
+        let mut log = facts.state.repairs().clone();
+        assert!(log.spend_budget(&[name(4)], &policy(), NOW));
+        facts.state.apply(StateChange::SetRepairs(log));
+    };
+    let demand = |facts: &mut Facts| facts.scaling = Some(Ok(Some(Repair::AddNodes(vec![name(5)]))));
+    let replace = Action::Run(Repair::Replace(name(3)));
+    check(
+        start,
+        &[
+            (|_| {}, Some(replace.clone()), &["node-down"]),
+            (demand, Some(replace), &["node-down"]),
+            (|facts| facts.scaling = None, Some(Action::ObserveDemand { may_remove: false }), &["node-down"]),
+            (|facts| start_timer(facts, Some(NOW)), None, &["node-down"]),
+            (|facts| facts.nodes[3].data_loss = Some("loses data".to_owned()), None, &["node-down"]),
+            (spend_budget, None, &["node-down"]),
+        ],
+    );
+}
+
+#[test]
+fn timers_are_saved_once_and_not_after_a_failed_apply() {
+    for (has_health, has_obstacle, is_saved) in
+        [(false, false, true), (true, false, false), (false, true, false)]
+    {
+        let mut facts = observed(&[3]);
+        facts.health.take_if(|_| !has_health);
+        facts.obstacle = has_obstacle.then(|| waiting("it failed"));
+
+        let change = decide(&facts, &policy(), NOW).change;
+        let has_timer = matches!(change, Some(StateChange::SetRepairs(log)) if log.has_timer(&name(3)));
+        assert_eq!(has_timer, is_saved, "{has_health} {has_obstacle}");
+    }
+}
+
+#[test]
+fn os_updates_begin_with_one_master_while_no_node_is_down() {
+    let window = MaintenanceWindow { schedule: "30 0 * * *".to_owned(), duration_seconds: 7200 };
+    let policy = WatchPolicy { os_updates: Some(window), ..policy() };
+    let master = vec![name(0)];
+    for (down, outdated_nodes, expected) in [
+        (vec![], None, Some(Action::ObserveOsUpdates(master.clone()))),
+        (vec![], Some(Ok(master.clone())), Some(Action::Run(Repair::UpdateOs(master)))),
+        (vec![], Some(Ok(Vec::new())), None),
+        (vec![], Some(Err("no mirror".to_owned())), None),
+        (vec![3], None, None),
+    ] {
+        let decision = decide(&Facts { outdated_nodes, ..observed(&down) }, &policy, NOW);
+        assert_eq!(decision.action, expected);
+    }
+}
