@@ -6,7 +6,7 @@ mod tests;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use castrum_config::watch::{MaintenanceWindow, WatchPolicy};
+use castrum_config::watch::WatchPolicy;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::record::{OsUpdateLog, StateChange};
@@ -75,9 +75,8 @@ impl Decision {
         let states: Vec<_> =
             nodes.iter().map(|node| (node, transition(node, nodes, &log, policy, now))).collect();
         for (node, state) in &states {
-            self.pass
-                .alerts
-                .extend(state.alert(node).map(|text| (WatchAlert::NodeDown(node.name.clone()), text)));
+            let alert = WatchAlert::NodeDown(node.name.clone());
+            self.pass.alerts.extend(state.alert(node).map(|message| (alert, message)));
         }
         if may_repair { self.next_repair(facts, &states, policy, now) } else { None }
     }
@@ -100,9 +99,7 @@ impl Decision {
             match (state, facts.failed_reboots.get(name)) {
                 (NodeState::RebootDue { .. }, None) => return Some(Action::Reboot(name.clone())),
                 (NodeState::ReplacementDue, _) => needed.push(Repair::Replace(name.clone())),
-                (_, Some(Some(error))) => {
-                    drop(self.pass.alerts.insert(WatchAlert::RepairFailed, error.clone()))
-                }
+                (_, Some(Some(error))) => self.raise(WatchAlert::RepairFailed, error.clone()),
                 _ => {}
             }
         }
@@ -133,18 +130,18 @@ impl Decision {
             return Some(Action::Run(repair));
         }
 
-        let is_healthy =
-            self.pass.problems.iter().all(|alert| matches!(alert, WatchAlert::ReleaseUnhealthy(_)));
-        if is_intact && is_healthy {
-            self.next_os_update(facts, policy.os_updates.as_ref()?, now)
-        } else {
-            None
-        }
+        let is_release = |alert: &WatchAlert| matches!(alert, WatchAlert::ReleaseUnhealthy(_));
+        let may_update = is_intact && self.pass.problems.iter().all(is_release);
+        if may_update { self.next_os_update(facts, policy, now) } else { None }
+    }
+
+    fn raise(&mut self, alert: WatchAlert, message: String) {
+        self.pass.alerts.insert(alert, message);
     }
 
     /// Turns an error into an alert, so that one failed check prevents no other repair.
     fn unless_failed<'a, T>(&mut self, result: &'a Result<T, String>) -> Option<&'a T> {
-        result.as_ref().map_err(|error| self.pass.alerts.insert(WatchAlert::CheckFailed, error.clone())).ok()
+        result.as_ref().map_err(|error| self.raise(WatchAlert::CheckFailed, error.clone())).ok()
     }
 
     /// Raises the alerts for the failures of scaling and of OS updates, which the state remembers.
@@ -157,13 +154,13 @@ impl Decision {
             let causes: Vec<_> = everywhere.into_iter().chain(in_zones).collect();
             if !causes.is_empty() {
                 let message = format!("the group {name} has failed to grow{}", causes.join(";"));
-                self.pass.alerts.insert(WatchAlert::ScalingFailed(name.clone()), message);
+                self.raise(WatchAlert::ScalingFailed(name.clone()), message);
             }
         }
 
         if let (Some(_), Some(cause)) = (&policy.os_updates, facts.state.os_updates().failure()) {
             let message = format!("OS updates have stopped until the next window: {cause}");
-            self.pass.alerts.insert(WatchAlert::OsUpdateFailed, message);
+            self.raise(WatchAlert::OsUpdateFailed, message);
         }
     }
 
@@ -197,13 +194,9 @@ impl Decision {
         is_needed.then_some(Repair::Software)
     }
 
-    /// Gives the next nodes their turn in `window`, and updates those that need it.
-    fn next_os_update(
-        &mut self,
-        facts: &Facts,
-        window: &MaintenanceWindow,
-        now: Timestamp,
-    ) -> Option<Action> {
+    /// Gives the next nodes their turn in the maintenance window, and updates those that need it.
+    fn next_os_update(&mut self, facts: &Facts, policy: &WatchPolicy, now: Timestamp) -> Option<Action> {
+        let window = policy.os_updates.as_ref()?;
         let mut log = facts.state.os_updates().clone();
         log.open_window(window.opened_at(now)?, window.duration_seconds);
         log.retain(|name| facts.nodes.iter().any(|node| node.name == *name));

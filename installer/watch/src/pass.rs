@@ -142,15 +142,12 @@ impl Memory {
         let mut alerts = BTreeMap::new();
         for (name, node) in health.nodes.iter().filter(|(_, node)| !node.is_down()) {
             if let Some(problem) = node.problems.first() {
-                alerts.insert(
-                    WatchAlert::NodeUnhealthy(name.clone()),
-                    format!("{name} is not healthy: {problem}"),
-                );
+                let message = format!("{name} is not healthy: {problem}");
+                alerts.insert(WatchAlert::NodeUnhealthy(name.clone()), message);
             }
             for problem in &node.components {
-                let message = format!("{} on {name} is not healthy: {problem}", problem.component);
-                alerts
-                    .insert(WatchAlert::ComponentUnhealthy(name.clone(), problem.component.clone()), message);
+                let alert = WatchAlert::ComponentUnhealthy(name.clone(), problem.component.clone());
+                alerts.insert(alert, format!("{} on {name} is not healthy: {problem}", problem.component));
             }
         }
         if let Some(error) = &health.api_error {

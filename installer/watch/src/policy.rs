@@ -24,8 +24,8 @@ pub fn is_spot(machine: &MachineSpec) -> bool {
 /// The alert that explains why the forecast must not run unattended.
 pub(crate) fn hold(facts: &Facts, policy: &WatchPolicy) -> Option<Alert> {
     let Facts { nodes, state, unobserved, rounds, blocked_removals, .. } = facts;
-    let site =
-        unobserved.first().map(|site| format!("site `{}` cannot be observed: {}", site.site, site.reason));
+    let site = unobserved.first();
+    let site = site.map(|site| format!("site `{}` cannot be observed: {}", site.site, site.reason));
     if let Some(reason) = site.or_else(|| pause_reason(nodes, policy.max_unhealthy_percent)) {
         return Some((WatchAlert::Paused, format!("repairs are paused: {reason}")));
     }

@@ -19,6 +19,7 @@ use castrum_watch::action::{Action, Repair};
 use castrum_watch::alert::WatchAlert;
 use castrum_watch::decide::decide;
 use castrum_watch::pass::Memory;
+use castrum_watch::unfinished::Snapshot;
 
 use crate::access::context::ClusterAccess as _;
 use crate::backup::health::BackupHealth;
@@ -82,10 +83,8 @@ impl Watch {
         if record.state.last_apply().map(|last| last.inputs) > number
             && std::mem::replace(&mut self.outdated_inputs, number) != number
         {
-            return Err(Error::new(
-                ErrorClass::Locked,
-                "an `apply` has ended since this pass read its inputs",
-            ));
+            let message = "an `apply` has ended since this pass read its inputs";
+            return Err(Error::new(ErrorClass::Locked, message));
         }
 
         let summary = |error: Error| error.summary();
@@ -93,7 +92,7 @@ impl Watch {
         loop {
             let Observation { record, preview, plan, facts } = &mut observation;
             let now = plan.now;
-            let cluster = snapshot(preview, now);
+            let cluster @ Snapshot { desired, observed, .. } = snapshot(preview, now);
             let decision = decide(facts, &blueprint.watch, now);
             (*pass, self.memory) = (decision.pass, decision.memory);
             if let Some(change) = decision.change {
@@ -103,10 +102,8 @@ impl Watch {
             let Some(action) = decision.action else { return Ok(()) };
             match action {
                 Action::EndEarlierRuns => {
-                    save(
-                        project,
-                        StateChange::SetScaling(cluster.end_scaling(facts.state.scaling().clone())),
-                    )?;
+                    let scaling = cluster.end_scaling(facts.state.scaling().clone());
+                    save(project, StateChange::SetScaling(scaling))?;
                     let os_updates = cluster.end_os_updates(&plan.deployed_versions, &blueprint.watch);
                     save(project, StateChange::SetOsUpdates(os_updates))?;
 
@@ -120,20 +117,19 @@ impl Watch {
                 Action::ObserveReadiness => observe_readiness(context, &mut facts.nodes).await,
                 Action::ObserveHealth { may_taint } => {
                     if may_taint {
-                        taint_stopped_nodes(&operation, &preview.sites, cluster.desired, cluster.observed)
-                            .await;
+                        taint_stopped_nodes(&operation, &preview.sites, desired, observed).await;
                     }
                     observe_health(context, cluster, facts).await;
                 }
                 Action::ObserveDemand { may_remove } => {
-                    facts.scaling =
-                        Some(self.autoscaler.run(context, cluster, may_remove).await.map_err(summary));
+                    let scaling = self.autoscaler.run(context, cluster, may_remove).await;
+                    facts.scaling = Some(scaling.map_err(summary));
                 }
                 Action::ObserveSoftware => {
                     facts.software = Some(plan_software(context, preview, record).await.map_err(summary));
                 }
                 Action::ObserveOsUpdates(nodes) => {
-                    let outdated = os_updates::outdated_nodes(context, cluster.observed, &nodes).await;
+                    let outdated = os_updates::outdated_nodes(context, observed, &nodes).await;
                     facts.outdated_nodes = Some(outdated.map_err(summary));
                 }
                 Action::Reboot(node) => match reboot(&operation, preview, &facts.nodes, &node).await {

@@ -52,13 +52,12 @@ impl Observation {
         let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, plan.now);
         let spare =
             desired.spare_nodes.iter().filter(|(_, node)| !observed.resources.contains_key(&node.machine));
-        let releases = blueprint.software.iter();
+        let namespaces =
+            blueprint.software.iter().map(|(name, release)| (name.to_string(), release.namespace.clone()));
         let facts = Facts {
             spare_nodes: spare.map(|(name, node)| (name.clone(), node.clone())).collect(),
             scaled_groups: scaled_groups(blueprint).map(|(name, _)| name.clone()).collect(),
-            namespaces: releases
-                .map(|(name, release)| (name.to_string(), release.namespace.clone()))
-                .collect(),
+            namespaces: namespaces.collect(),
             lacks_charts: blueprint.software.keys().any(|name| !charts.contains_key(name)),
             max_unavailable: desired.limits.max_unavailable as usize,
             memory: memory.clone(),
@@ -92,20 +91,19 @@ pub(super) fn scaled_groups(blueprint: &Blueprint) -> impl Iterator<Item = (&Gro
 
 /// The alert that explains why nothing may change after the last `apply`.
 fn apply_obstacle(context: &Context, record: &ClusterRecord) -> Result<Option<Alert>, Error> {
-    let number = context.applied.as_ref().map(|applied| applied.number);
     if let Some(error) = other_version(record) {
         return Ok(Some((WatchAlert::Waiting, error.summary())));
     }
-    if record.state.last_apply().is_none_or(|last| last.is_platform_unfinished || Some(last.inputs) != number)
-    {
+    let number = context.applied.as_ref().map(|applied| applied.number);
+    let last = record.state.last_apply();
+    if last.is_none_or(|last| last.is_platform_unfinished || Some(last.inputs) != number) {
         return Ok(Some(waiting("the last change has failed or was interrupted")));
     }
 
     let local = record_with_local_programs(context.platform(), Some(record.clone()))?;
     let message = "the last `apply` installed other builds of the nodes' programs than this machine has, so nothing is changed";
-    Ok(local
-        .is_some_and(|local| local.pins != record.pins)
-        .then(|| (WatchAlert::Waiting, message.to_owned())))
+    let differs = local.is_some_and(|local| local.pins != record.pins);
+    Ok(differs.then(|| (WatchAlert::Waiting, message.to_owned())))
 }
 
 pub(super) fn watched_nodes(blueprint: &Blueprint, preview: &Preview) -> Vec<WatchedNode> {

@@ -123,11 +123,8 @@ async fn plan<'a>(
 
     drop(checked);
     let checked = plan(false).await?;
-    if checked.plan().report.data_loss.losses.is_empty() {
-        Ok(checked)
-    } else {
-        Err(Error::refused(obstacle))
-    }
+    let is_lossless = checked.plan().report.data_loss.losses.is_empty();
+    if is_lossless { Ok(checked) } else { Err(Error::refused(obstacle)) }
 }
 
 /// Fails if one of `nodes` may serve. Kubernetes is asked again, because the decision to stop them can be minutes old.

@@ -186,24 +186,22 @@ impl Autoscaler {
     /// The reasons are those of upstream's Cluster Autoscaler, except `ScaleDownBlocked`.
     fn events(&self, decision: &Decision<'_>) -> Vec<Event> {
         let mut events = Vec::new();
-        for object in self.leaving.values().cloned() {
-            let note =
-                "the node leaves, because it is less than half full and its pods fit elsewhere".to_owned();
-            events.push(Event { object, reason: "ScaleDown", note });
+        let mut add = |object, reason, note| events.push(Event { object, reason, note });
+        for object in self.leaving.values() {
+            let note = "the node leaves, because it is less than half full and its pods fit elsewhere";
+            add(object.clone(), "ScaleDown", note.to_owned());
         }
-        for (node, pod) in
-            decision.additions.iter().flat_map(|(node, pods)| pods.iter().map(move |pod| (node, pod)))
-        {
+        for (node, pods) in &decision.additions {
             let note = format!("{node} is added, because the pod fits on no other node");
-            events.push(Event { object: pod.object_ref(&()), reason: "TriggeredScaleUp", note });
+            for pod in pods {
+                add(pod.object_ref(&()), "TriggeredScaleUp", note.clone());
+            }
         }
-        for (node, reason) in &decision.kept {
-            let note = format!("the underused node stays, because {reason}");
-            events.push(Event { object: node.object_ref(&()), reason: "ScaleDownBlocked", note });
+        for (node, why) in &decision.kept {
+            add(node.object_ref(&()), "ScaleDownBlocked", format!("the underused node stays, because {why}"));
         }
-        for (pod, reason) in &decision.unhelped {
-            let note = format!("no node is added, because {reason}");
-            events.push(Event { object: pod.object_ref(&()), reason: "NotTriggerScaleUp", note });
+        for (pod, why) in &decision.unhelped {
+            add(pod.object_ref(&()), "NotTriggerScaleUp", format!("no node is added, because {why}"));
         }
         events
     }
