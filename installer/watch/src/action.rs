@@ -58,8 +58,8 @@ impl Repair {
             Self::RemoveNodes(nodes) => format!("removed the unneeded {}", nodes.join(", ")),
             Self::UpdateOs(nodes) => format!("updated the OS of {}", nodes.join(", ")),
             Self::Relocate { successors } => {
-                let mut pairs = successors.iter().map(|(node, successor)| format!("{node} with {successor}"));
-                format!("replaced {} in another zone", pairs.join(", "))
+                let pairs = successors.iter().map(|(node, successor)| format!("{node} with {successor}"));
+                format!("replaced {} in another zone", pairs.collect::<Vec<_>>().join(", "))
             }
             _ if created.is_empty() => "repaired the cluster".to_owned(),
             _ => format!("replaced {}", created.join(", ")),
