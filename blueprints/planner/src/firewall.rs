@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::firewall::{Peers, admin_ranges};
-use castrum_config::stack::{KubernetesStack, Stack};
-use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_config::stack::Stack;
+use castrum_model::names::{ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{IpNet, Ipv4Net};
 use castrum_model::settings::Settings;
 use itertools::Itertools;
@@ -15,27 +15,38 @@ use crate::observed::Observed;
 use crate::record::ClusterRecord;
 use crate::record::network::is_api_open;
 
-/// One line for each source that could reach the API at the last `apply`, and that the blueprint no longer admits.
-pub fn revoked_admin_access(blueprint: &Blueprint, stack: &Stack, record: &ClusterRecord) -> Vec<String> {
+/// Sources that could reach the API at the last `apply`, and that the blueprint no longer admits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RevokedAccess {
+    /// All sources outside `admin`.
+    Everyone,
+    Ranges {
+        site: SiteName,
+        ranges: Vec<IpNet>,
+    },
+}
+
+pub fn revoked_admin_access(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    record: &ClusterRecord,
+) -> Vec<RevokedAccess> {
     let ranges = |settings: &Settings| settings.get("admin").and_then(admin_ranges).unwrap_or_default();
     if record.state.is_api_open() && !is_api_open(blueprint, stack, &record.state) {
-        let port = KubernetesStack::API_PORT;
-        return vec![format!("the API ({port}/tcp) was open to everyone, and now closes to all but `admin`")];
+        return vec![RevokedAccess::Everyone];
     }
 
-    let mut lines = Vec::new();
+    let mut all = Vec::new();
     for (name, site) in &blueprint.sites {
         let Some(applied) = record.pins.sites.get(name) else { continue };
         let declared = ranges(&site.settings);
         let is_revoked = |range: &IpNet| !declared.iter().any(|wider| wider.contains(range));
-        let revoked = ranges(&applied.settings).into_iter().filter(is_revoked).join(", ");
+        let revoked = ranges(&applied.settings).into_iter().filter(is_revoked).collect_vec();
         if !revoked.is_empty() {
-            lines.push(format!(
-                "in site `{name}`, the API, the node agent and the admin router close to {revoked}, which `admin` no longer covers"
-            ));
+            all.push(RevokedAccess::Ranges { site: name.clone(), ranges: revoked });
         }
     }
-    lines
+    all
 }
 
 /// Every machine, from when it has an address until it is deleted. A host that the CLI cannot reach stays admitted.
@@ -112,7 +123,6 @@ mod tests {
         }
         assert!(!is_api_open(&blueprint, &stack, &record.state));
 
-        let notes = revoked_admin_access(&blueprint, &stack, &record);
-        assert!(notes[0].contains("(6443/tcp) was open to everyone"), "{notes:?}");
+        assert_eq!(revoked_admin_access(&blueprint, &stack, &record), [RevokedAccess::Everyone]);
     }
 }

@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_model::manifest::Peer;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, SiteName};
-use castrum_model::wireguard::{COMPONENT, ListedNode, PORT, PeerList, PublicKey, Report};
+use castrum_model::wireguard::{COMPONENT, ListedNode, PeerList, PublicKey, Report};
 
 use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdates};
 use crate::desired::{Desired, DesiredNode};
@@ -23,30 +23,31 @@ use crate::observed::Observed;
 use crate::plan::{Action, FailureArea, FailureReason, StepReason, Subject, WaitReason};
 use crate::record::network::{has_clear_traffic, is_wireguard_active};
 
-/// Lines for the plan, on what the switch interrupts and on the ports that several sites open.
-pub fn plan_notes(desired: &Desired) -> Vec<String> {
-    let mut notes = Vec::new();
+/// A change of the tunnel that interrupts traffic or opens ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TunnelChange {
+    /// All traffic between the nodes of a running cluster moves into the tunnel.
+    CarriesAllTraffic,
+    /// The cluster gets a second site, for which the masters open ports to every address.
+    OpensToOtherSites,
+}
+
+pub fn tunnel_changes(desired: &Desired) -> Vec<TunnelChange> {
+    let mut changes = Vec::new();
     if !desired.renderer.has_wireguard() {
-        return notes;
+        return changes;
     }
 
     if has_clear_traffic(&desired.state) {
-        notes.push(format!(
-            "once WireGuard ({PORT}/udp) works on every node, all traffic between nodes moves into it, which cannot be \
-             undone; that traffic stalls for a few seconds, and open connections through node ports are reset; nodes keep \
-             their addresses, and no pod restarts"
-        ));
+        changes.push(TunnelChange::CarriesAllTraffic);
     }
 
     let listed = desired.state.wireguard().into_iter().flat_map(|list| list.nodes.values());
     let sites: BTreeSet<_> = listed.map(|node| &node.site).collect();
     if desired.has_several_sites() && sites.len() < 2 {
-        notes.push(format!(
-            "for the nodes of other sites, the masters open {PORT}/udp, 6457/tcp and 7443/tcp to every address; each port \
-             needs a key of this cluster"
-        ));
+        changes.push(TunnelChange::OpensToOtherSites);
     }
-    notes
+    changes
 }
 
 /// The declared masters that have an address, as the node agents of `site` reach them.

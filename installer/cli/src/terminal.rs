@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::sync::{Arc, OnceLock};
 
-use castrum_engine::ops::{Activity, Confirmation, Frontend, Notifier, PlanReport, PowerAction, Report};
+use castrum_engine::ops::{
+    Activity, Confirmation, Frontend, Notifier, PlanFinding, PlanReport, PowerAction, Report,
+};
 use castrum_model::names::ResourcePath;
 use castrum_planner::data_loss::DataLoss;
 use castrum_project::error::{Error, ErrorClass};
@@ -19,6 +21,7 @@ use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{self, note, note_opts, opts, print, print_data, print_json, print_view};
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
 use crate::view::changes::Changes;
+use crate::view::findings::{finding_lines, plan_notes};
 use crate::view::json::{self, Document};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::progress::HumanScreen;
@@ -149,6 +152,10 @@ impl Notifier for Terminal<'_> {
         note(&clean_lines(text));
     }
 
+    fn show(&self, findings: &[PlanFinding]) {
+        self.note(&finding_lines(findings));
+    }
+
     fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
         match activity {
             Activity::Observe => Some(Box::new(output::WaitPrinter)),
@@ -178,7 +185,11 @@ impl Frontend for Terminal<'_> {
                 note(&plan_text(&plan.forecast, Changes::of(plan), &plan.observed, &opts));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
-            Report::Plan { plan, .. } => plan.notes.iter().for_each(|text| note(&format!("note: {text}\n"))),
+            Report::Plan { plan, .. } => {
+                for text in plan_notes(&plan.findings) {
+                    note(&format!("note: {text}\n"));
+                }
+            }
             Report::Inventory { observed, record } if self.is_table() || !self.yes || self.dry_run => {
                 note(&inventory_text(observed, record));
             }

@@ -35,7 +35,6 @@ pub(crate) mod volume_moves;
 use castrum_planner::plan::Progress;
 use castrum_project::error::Error;
 
-use crate::backup::stages::bucket;
 use check::CheckedPlan;
 use execute::ApplyResult;
 use frontend::Confirmation;
@@ -49,9 +48,7 @@ pub(crate) async fn checked_plan<'a>(
     intent: Intent<'a>,
 ) -> Result<CheckedPlan<'a>, Error> {
     let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
-    let checked = Box::pin(plan.check(operation.frontend)).await?;
-    bucket::check(checked.plan(), operation.frontend).await?;
-    Ok(checked)
+    Box::pin(plan.check(operation.frontend)).await
 }
 
 /// Runs all four stages. If the run brings the API back, and then finds changes of releases that need approval, those get

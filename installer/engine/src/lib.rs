@@ -9,6 +9,7 @@
 mod access;
 mod backup;
 mod change;
+mod finding;
 mod notifier;
 mod offline_bundle;
 pub mod ops;

@@ -1,13 +1,15 @@
 //! Messages and progress for the user, from code that needs no approval.
 
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use castrum_provider::Clock;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::{Events, Listener};
+
+use crate::finding::PlanFinding;
 
 /// A phase of an operation that emits events.
 #[derive(Clone, Copy)]
@@ -26,12 +28,46 @@ pub enum Activity<'a> {
 
 /// The part of a user interface that only shows things.
 pub trait Notifier: Sync {
-    /// Shows an informational message. `text` consists of whole lines and may be empty.
+    /// Shows a message about the progress of an operation. `text` consists of whole lines and may be empty.
     fn note(&self, text: &str);
+
+    /// Takes findings as soon as they are known, so that a later error hides none. By default, ignores them.
+    fn show(&self, _findings: &[PlanFinding]) {}
 
     /// Returns a listener for the events of an activity, if the notifier shows them.
     fn listener(&self, _activity: Activity<'_>) -> Option<Box<dyn Listener>> {
         None
+    }
+}
+
+/// Passes everything on to another notifier, and keeps the findings for the plan's report.
+pub(crate) struct FindingCollector<'a> {
+    notifier: &'a dyn Notifier,
+    findings: Mutex<Vec<PlanFinding>>,
+}
+
+impl<'a> FindingCollector<'a> {
+    pub(crate) fn new(notifier: &'a dyn Notifier) -> Self {
+        Self { notifier, findings: Mutex::default() }
+    }
+
+    pub(crate) fn take(&self) -> Vec<PlanFinding> {
+        std::mem::take(&mut self.findings.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Notifier for FindingCollector<'_> {
+    fn note(&self, text: &str) {
+        self.notifier.note(text);
+    }
+
+    fn show(&self, findings: &[PlanFinding]) {
+        self.notifier.show(findings);
+        self.findings.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(findings);
+    }
+
+    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {
+        self.notifier.listener(activity)
     }
 }
 

@@ -1,11 +1,16 @@
-//! Describes changes and failures in messages.
+//! Describes changes, failures and backups in messages.
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_model::names::Digest;
+use castrum_model::backup::{Backup, BackupReason, Verification};
+use castrum_model::names::{Digest, Timestamp};
+use castrum_model::units::bytes;
 use castrum_planner::change::Difference;
 use castrum_planner::record::Attribute;
 use castrum_planner::safety::Violation;
 use castrum_state::text::clean;
+
+const HOUR_MILLIS: u64 = 3_600_000;
+pub(crate) const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
 
 /// Names the class of a change, plus its reversibility unless the change is reversible or forbidden.
 pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {
@@ -36,4 +41,28 @@ pub fn difference_sentence(difference: &Difference) -> String {
 pub fn violation_sentence(violation: &Violation) -> String {
     let round = violation.round.map_or_else(String::new, |round| format!("round {round}: "));
     format!("{round}{}", clean(&violation.to_string()))
+}
+
+/// The name of a backup, with the age, the size and any flaw.
+pub fn backup_summary(backup: &Backup, now: Timestamp) -> String {
+    let age = match now.since(backup.taken_at) {
+        millis if millis < 2 * HOUR_MILLIS => format!("{} min", millis / 60_000),
+        millis if millis < 2 * DAY_MILLIS => format!("{} hours", millis / HOUR_MILLIS),
+        millis => format!("{} days", millis / DAY_MILLIS),
+    };
+    let caveat = backup_flaw(backup).map_or_default(|text| format!(", {text}"));
+    format!("{} ({age} old, {}{caveat})", backup.name, bytes(backup.bytes()))
+}
+
+/// Why the backup is not the first choice.
+pub fn backup_flaw(backup: &Backup) -> Option<&'static str> {
+    if matches!(backup.verification, Verification::Failed { .. }) {
+        Some("failed its test")
+    } else if backup.reason == BackupReason::BeforeRestore {
+        Some("saved before a restore")
+    } else if backup.is_consistent() {
+        None
+    } else {
+        Some("a `live` copy")
+    }
 }

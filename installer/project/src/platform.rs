@@ -1,14 +1,13 @@
 //! Derives the versions, sources and configurations of the components from the blueprint, the stack and the pins.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 use castrum_artifacts::{ArtifactSpec, artifact_specs};
 use castrum_config::blueprint::{Blueprint, NodeKind};
 use castrum_config::stack::{Stack, StackFiles};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, Digest};
-use castrum_model::os::{Architecture, SUITE};
+use castrum_model::os::Architecture;
 use castrum_planner::change::{Change, DeployedVersions, changes};
 use castrum_planner::record::{
     AppliedConfig, AppliedConfigs, ClusterRecord, ImageKey, LockedImage, LockedStack, Pins, component_configs,
@@ -88,27 +87,6 @@ impl PlatformSpec<'_> {
             Ok((architecture, sources))
         };
         self.blueprint.other_architectures().into_iter().map(sources_of).collect()
-    }
-
-    /// Returns a note for each component that is pinned from a different release than the blueprint names.
-    pub fn release_mismatch_notes(self, record: Option<&ClusterRecord>) -> String {
-        let mut text = String::new();
-        let Some(pins) = record.map(|record| &record.pins) else { return text };
-        for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
-            let Some(locked) = pins.components.get(&name).filter(|_| spec.is_deb()) else { continue };
-            let named = spec.release.as_deref();
-            let pinned = locked.release.as_deref();
-            if named != pinned && !locked.packages.is_empty() {
-                let named = named.unwrap_or(SUITE);
-                let pinned = pinned.unwrap_or(SUITE);
-                let _ = writeln!(
-                    text,
-                    "note: `{name}` is pinned from release `{pinned}`, but the blueprint names `{named}`; \
-                     run `castrum upgrade` to switch"
-                );
-            }
-        }
-        text
     }
 
     /// The desired configuration of each component: the blueprint's settings with the pins of `record`.

@@ -1,8 +1,9 @@
-//! Tells the user of a version that is outdated or untested.
+//! Finds the versions that are outdated or untested.
 
 use castrum_artifacts::ResolvedSource;
 use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
+use castrum_model::os::SUITE;
 use castrum_planner::record::{ClusterRecord, Pins};
 use jiff::Timestamp;
 
@@ -15,31 +16,57 @@ pub enum ClusterAge {
     Existing,
 }
 
+#[derive(Debug, Clone)]
+pub enum VersionNote {
+    /// `target` is the next minor version, or the newest one if a new cluster `can_start_there`.
+    EndOfLife { stack: String, minor: String, date: String, target: String, can_start_there: bool },
+    /// `version` is of a later minor version than the stack's default.
+    Untested { stack: String, version: String, tested: String },
+    /// The upgrade to `version` is not committed.
+    Uncommitted { stack: String, version: String, emulated: String },
+    /// An upstream project is older than the stack's default.
+    PendingUpgrade { project: String, from: String, to: String },
+    /// The component is pinned from another Debian release than the blueprint names.
+    OtherRelease { component: ComponentName, pinned: String, named: String },
+}
+
 impl PlatformSpec<'_> {
-    /// Whole lines about the versions that `record` pins.
-    pub fn version_notes(self, record: &ClusterRecord, age: ClusterAge) -> String {
+    /// The notes about the versions that `record` pins.
+    pub fn version_notes(self, record: &ClusterRecord, age: ClusterAge) -> Vec<VersionNote> {
         let version = self.pinned_version(&record.pins).unwrap_or(&self.stack.version);
         let mut notes = support_notes(self.stack, version, age, Timestamp::now());
         match self.emulation_note(&record.pins) {
-            Some(note) => notes.push_str(&note),
+            Some(note) => notes.push(note),
             None => notes.extend(self.pending_upgrades(&record.pins).into_iter().map(|(_, note)| note)),
         }
         notes
     }
 
-    /// Whole lines about an upgrade that is not committed.
-    pub fn emulation_note(self, pins: &Pins) -> Option<String> {
-        let old = pins.emulated_version()?;
-        Some(format!(
-            "note: until you commit the upgrade, {} {} emulates {old}, and only the control plane runs it\n\
-             hint: `castrum apply --commit` completes the upgrade, and `castrum rollback` undoes it\n",
-            self.stack.name,
-            self.pinned_version(pins)?
-        ))
+    /// `None` unless an upgrade is not committed.
+    pub fn emulation_note(self, pins: &Pins) -> Option<VersionNote> {
+        Some(VersionNote::Uncommitted {
+            stack: self.stack.name.clone(),
+            version: self.pinned_version(pins)?.to_owned(),
+            emulated: pins.emulated_version()?.to_owned(),
+        })
     }
 
-    /// The components that are older than the stack's default, each with a line that says so.
-    pub fn pending_upgrades(self, pins: &Pins) -> Vec<(ComponentName, String)> {
+    /// A note for each component that is pinned from a different release than the blueprint names.
+    pub fn release_mismatches(self, pins: &Pins) -> Vec<VersionNote> {
+        let mut notes = Vec::new();
+        for (component, spec) in self.bundle_sources(pins).unwrap_or_default() {
+            let Some(locked) = pins.components.get(&component).filter(|_| spec.is_deb()) else { continue };
+            let releases = [locked.release.as_deref(), spec.release.as_deref()];
+            if releases[0] != releases[1] && !locked.packages.is_empty() {
+                let [pinned, named] = releases.map(|release| release.unwrap_or(SUITE).to_owned());
+                notes.push(VersionNote::OtherRelease { component, pinned, named });
+            }
+        }
+        notes
+    }
+
+    /// The components that are older than the stack's default, each with its note.
+    pub fn pending_upgrades(self, pins: &Pins) -> Vec<(ComponentName, VersionNote)> {
         let mut notes = Vec::new();
         for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
             let (ResolvedSource::Upstream(sources), Some(locked)) = (spec.source, pins.components.get(&name))
@@ -52,10 +79,11 @@ impl PlatformSpec<'_> {
                     && let Some(pin) = source.pin_in(&locked.packages)
                     && release_of(&pin.version) < release_of(target)
                 {
-                    let note = format!(
-                        "note: the next `castrum upgrade` takes {project} from {} towards {target}\n",
-                        pin.version
-                    );
+                    let note = VersionNote::PendingUpgrade {
+                        project: project.clone(),
+                        from: pin.version.clone(),
+                        to: target.clone(),
+                    };
                     notes.push((name.clone(), note));
                 }
             }
@@ -64,58 +92,30 @@ impl PlatformSpec<'_> {
     }
 }
 
-/// Whole lines that say whether `version` of the stack is past its end of life, or of a later minor version than the default.
-pub fn support_notes(stack: &Stack, version: &str, age: ClusterAge, now: Timestamp) -> String {
-    let name = &stack.name;
-    let Some(release) = release_of(version) else { return String::new() };
+/// Notes whether `version` of the stack is past its end of life, or of a later minor version than the default.
+pub fn support_notes(stack: &Stack, version: &str, age: ClusterAge, now: Timestamp) -> Vec<VersionNote> {
+    let Some(release) = release_of(version) else { return Vec::new() };
     let [own, next] = [0, 1].map(|step| format!("{}.{}", release.major, release.minor + step));
     let today = now.strftime("%F").to_string();
 
-    let maintained = stack.upstream.minor_versions.last().filter(|minor| minor.end_of_life >= today);
-    let (goal, target) = match (age, maintained) {
-        (ClusterAge::New, Some(newest)) => ("start with a maintained version", &newest.version),
-        _ => ("upgrade", &next),
-    };
+    let minors = &stack.upstream.minor_versions;
+    let start = minors.last().filter(|minor| matches!(age, ClusterAge::New) && minor.end_of_life >= today);
 
     let mut notes = Vec::new();
-    if let Some(minor) =
-        stack.upstream.minor_versions.iter().find(|minor| minor.version == own && minor.end_of_life < today)
-    {
-        notes.push(format!(
-            "warning: {name} {own} reached its end of life on {}; to {goal}, set `stack.version` to \"{target}\"\n",
-            minor.end_of_life
-        ));
+    if let Some(minor) = minors.iter().find(|minor| minor.version == own && minor.end_of_life < today) {
+        notes.push(VersionNote::EndOfLife {
+            stack: stack.name.clone(),
+            minor: own,
+            date: minor.end_of_life.clone(),
+            target: start.map_or(next, |newest| newest.version.clone()),
+            can_start_there: start.is_some(),
+        });
     }
-    let tested = &stack.version;
     if stack.is_upstream_version(version)
-        && release_of(tested).is_some_and(|tested| minor_of(&tested) < minor_of(&release))
+        && release_of(&stack.version).is_some_and(|tested| minor_of(&tested) < minor_of(&release))
     {
-        notes.push(format!(
-            "note: {name} {version} is newer than {tested}, the newest version that Castrum was tested with\n"
-        ));
+        let tested = stack.version.clone();
+        notes.push(VersionNote::Untested { stack: stack.name.clone(), version: version.to_owned(), tested });
     }
-    notes.concat()
-}
-
-#[cfg(test)]
-mod tests {
-    use castrum_config::stacks;
-
-    use super::*;
-
-    #[test]
-    fn notes_follow_the_date_and_the_tested_version() {
-        let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
-        let notes = |version, day: &str| {
-            support_notes(&stack, version, ClusterAge::Existing, format!("{day}T12:00Z").parse().unwrap())
-        };
-        assert_eq!(notes("1.34.3", "2026-10-27"), "");
-        assert!(notes("1.34.3", "2026-10-28").ends_with("set `stack.version` to \"1.35\"\n"));
-        assert_eq!(notes("1.37.9", "2026-10-28"), "");
-        assert!(notes("1.38", "2026-10-28").starts_with("note: kubernetes 1.38 is newer than 1.37"));
-        assert!(!notes("1.99.0", "2040-01-01").contains("end of life"));
-
-        let first = support_notes(&stack, "1.34.3", ClusterAge::New, "2026-10-28T12:00Z".parse().unwrap());
-        assert!(first.ends_with("maintained version, set `stack.version` to \"1.37\"\n"), "{first}");
-    }
+    notes
 }

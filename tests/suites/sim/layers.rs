@@ -28,7 +28,7 @@ const PROJECT: Layers = &[
 ];
 
 const ENGINE: Layers = &[
-    &["text"],
+    &["finding", "text"],
     &["notifier"],
     &["access"],
     &["software"],

@@ -11,6 +11,7 @@ use crate::output::{note, note_opts, note_summary, print_lines, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
+use crate::view::findings::version_lines;
 use crate::view::json::{self, Document};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::software::failures_text;
@@ -166,7 +167,7 @@ pub fn summarize(platform: PlatformSpec<'_>, result: &ApplyResult, global: &Glob
         let blueprint = global.file.display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));
-        note(&platform.emulation_note(&record.pins).unwrap_or_default());
+        note(&version_lines(platform.emulation_note(&record.pins)));
     } else {
         note(&failures_text(errors, &opts));
         for failure in errors {

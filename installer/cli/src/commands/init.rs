@@ -15,6 +15,7 @@ use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, print};
 use crate::terminal::Terminal;
+use crate::view::findings::version_lines;
 
 pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     let path = global.file.display();
@@ -48,7 +49,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         return Ok(exit::SUCCESS);
     }
     write_blueprint(&global.file, &text)?;
-    note(&support_notes(&stack, version, ClusterAge::New, jiff::Timestamp::now()));
+    note(&version_lines(support_notes(&stack, version, ClusterAge::New, jiff::Timestamp::now())));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
 }

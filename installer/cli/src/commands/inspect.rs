@@ -27,6 +27,7 @@ use crate::view::causes::causes_text;
 use crate::view::condition::{WaitCondition, WaitOutcome};
 use crate::view::diagnosis::diagnosis_text;
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
+use crate::view::findings::{finding_lines, version_lines};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::json::{self, Document};
@@ -84,7 +85,8 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 
     let cluster = view(&context.stack, &inspection);
     // They come last, so that the first lines show the causes of an outage.
-    let warnings = context.platform().version_notes(cluster.record, ClusterAge::Existing)
+    let warnings = version_lines(context.platform().version_notes(cluster.record, ClusterAge::Existing))
+        + &finding_lines(inspection.unfinished_rebuild().as_slice())
         + &inspection.warnings()
         + &ops::alert_warnings(&context, &inspection.api).await;
 

@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
-use castrum_engine::ops::{self, Confirmation, Frontend, KubeconfigChoice, Notifier, Report, UserAccess};
+use castrum_engine::ops::{
+    self, Confirmation, Frontend, KubeconfigChoice, Notifier, PlanFinding, Report, UserAccess,
+};
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::variables::reread_variables;
@@ -18,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::commands::shared::run_on;
+use crate::view::findings::finding_lines;
 
 /// The most operations that run at once: one for each feed, and a few single requests.
 const MAX_OPERATIONS: usize = 15;
@@ -116,6 +119,10 @@ pub struct Viewer {
 impl Notifier for Viewer {
     fn note(&self, text: &str) {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner).extend(text.lines().map(str::to_owned));
+    }
+
+    fn show(&self, findings: &[PlanFinding]) {
+        self.note(&finding_lines(findings));
     }
 }
 

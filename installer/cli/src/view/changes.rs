@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_engine::ops::{BaseRevision, BilledItem, PinChanges, PlanReport};
+use castrum_engine::ops::{BaseRevision, BilledItem, PinChanges, PlanFinding, PlanReport};
 use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use super::Opts;
 use super::diff::object_lines;
+use super::findings::plan_notes;
 use super::json::{self, Document};
 use super::names::ranges;
 use super::style::{Text, Tone};
@@ -35,7 +36,7 @@ pub struct Changes<'a> {
     pub changes_administrators: bool,
     pub changes_watch_policy: bool,
     pub billed: &'a [BilledItem],
-    pub notes: &'a [String],
+    pub findings: &'a [PlanFinding],
     pub disruption: &'a DisruptionReport,
     pub software: &'a SoftwarePlan,
     /// The command's edit of the blueprint.
@@ -56,7 +57,7 @@ impl<'a> Changes<'a> {
             changes_administrators: plan.changes_administrators,
             changes_watch_policy: plan.changes_watch_policy(),
             billed: &plan.billed,
-            notes: &plan.notes,
+            findings: &plan.findings,
             disruption: &plan.disruption,
             software: &plan.software,
             blueprint_diff: None,
@@ -73,7 +74,7 @@ impl<'a> Changes<'a> {
             machines: self.machines,
             infrastructure: self.infrastructure,
             billed: self.billed,
-            notes: self.notes,
+            notes: plan_notes(self.findings),
             disruption: disruption_json(self.disruption),
             software: self.software,
         }
@@ -89,7 +90,7 @@ impl<'a> Changes<'a> {
         super::software::plan_lines(text, self.software, self.data_loss.skips_backup);
         billed_lines(text, self.billed);
 
-        for note in self.notes {
+        for note in plan_notes(self.findings) {
             text.separate();
             text.wrapped(2, &format!("Note: {note}"));
         }

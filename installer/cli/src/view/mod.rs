@@ -17,6 +17,7 @@ mod diff;
 mod endpoints;
 pub mod events;
 pub mod explain_wait;
+pub mod findings;
 pub mod get;
 pub mod graph;
 mod health;

@@ -10,9 +10,10 @@ use castrum_project::providers::SSH_POOL;
 use castrum_provider::Failure;
 use castrum_provider_ssh::SshOptions;
 use castrum_reconcile::fleet::Bastions;
-use castrum_state::text::{chain, clean};
+use castrum_state::text::chain;
 use castrum_transport::Bastion;
 
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// The bastions of the declared sites, and of the former sites in `record`. Connects to none of them.
@@ -38,9 +39,7 @@ pub(crate) async fn bastion_failure(bastions: &Bastions, site: &SiteName) -> Opt
 pub(crate) async fn warn_about_bastions(bastions: &Bastions, notifier: &dyn Notifier) {
     for site in bastions.keys() {
         if let Some(Failure { message, hint, .. }) = bastion_failure(bastions, site).await {
-            let message = clean(&message);
-            let hint = clean(&hint.unwrap_or_default());
-            notifier.note(&format!("warning: site `{site}`: {message}\nhint: {hint}\n"));
+            notifier.show(&[PlanFinding::UnusableBastion { site: site.clone(), message, hint }]);
         }
     }
 }

@@ -15,6 +15,7 @@ use castrum_state::text::clean;
 use futures_util::future::join_all;
 
 use super::site_preflight::is_cloud;
+use crate::finding::PlanFinding;
 
 /// How many console lines a diagnosis keeps.
 const CONSOLE_LINES: usize = 15;
@@ -28,7 +29,7 @@ pub(crate) async fn report_failed_boots(engine: &Engine, desired: &Desired, outc
     let failures = outcome.plan.failures.iter().filter(|failure| is_boot_failure(failure));
     let nodes: BTreeSet<NodeName> = failures.filter_map(|failure| failure.subject.node()).collect();
     if !nodes.is_empty()
-        && let Some(text) = unreachable_masters_hint(&engine.sites, desired, &outcome.observed)
+        && let Some(text) = unreachable_masters(&engine.sites, desired, &outcome.observed)
     {
         engine.events.emit(EventKind::Notice { text });
     }
@@ -48,12 +49,12 @@ pub(crate) async fn report_failed_boots(engine: &Engine, desired: &Desired, outc
     }
 }
 
-/// Names the setting `admin` if masters run in a cloud, but none of them answers.
-pub(crate) fn unreachable_masters_hint(
+/// `None` unless masters run in a cloud, but none of them answers.
+pub(crate) fn unreachable_masters(
     sites: &Sites,
     desired: &Desired,
     observed: &Observed,
-) -> Option<String> {
+) -> Option<PlanFinding> {
     if desired.masters().any(|(name, _)| observed.heartbeat(name).is_some()) {
         return None;
     }
@@ -61,11 +62,7 @@ pub(crate) fn unreachable_masters_hint(
         observed.machine(&master.machine).is_some_and(|machine| machine.power == PowerState::On)
             && sites.provider_for(&master.machine).is_some_and(|provider| is_cloud(provider.as_ref()))
     })?;
-    Some(format!(
-        "no master answers; check that `sites.{}.settings.admin` has the address from which you connect, \
-         and run `castrum apply` after changing it",
-        master.machine.site
-    ))
+    Some(PlanFinding::NoMasterAnswers(master.machine.site.clone()))
 }
 
 fn is_boot_failure(failure: &PlanFailure) -> bool {

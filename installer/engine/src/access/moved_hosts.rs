@@ -11,10 +11,10 @@ use castrum_model::resource::{ExistingMachine, ListedHost, ObservedResource};
 use castrum_planner::record::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
-use castrum_state::text::clean;
 use itertools::Itertools;
 
 use super::context::ClusterAccess as _;
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 type Hosts = BTreeMap<ResourcePath, ExistingMachine>;
@@ -79,7 +79,7 @@ pub(crate) fn recorded_address(record: &ClusterRecord, site: &SiteName, node: &N
 pub(crate) async fn find_moved_hosts(
     context: &Context,
     record: &ClusterRecord,
-) -> Result<(Vec<MovedHost>, Vec<String>), Error> {
+) -> Result<(Vec<MovedHost>, Vec<PlanFinding>), Error> {
     let mut moved = Vec::new();
     let mut warnings = Vec::new();
     for (site, pinned) in record.pins.sites.iter().filter(|(_, pinned)| !pinned.hosts.is_empty()) {
@@ -117,18 +117,16 @@ fn login_warning(
     added: &ResourcePath,
     former: &Hosts,
     resources: &BTreeMap<ResourcePath, ObservedResource>,
-) -> Option<String> {
+) -> Option<PlanFinding> {
     let resource = resources.get(added).filter(|resource| !resource.ready)?;
     let missing = former.keys().filter(|path| group(path) == group(added) && !resources.contains_key(*path));
-    let missing = missing.map(|path| &path.name).join(" or ");
-    let cause = clean(resource.note.as_deref()?);
-    (!missing.is_empty()).then(|| {
-        format!(
-            "warning: Castrum could not log in to `{}`, so it cannot tell whether that host is {missing} at a new address, and \
-             plans it as the new node {}\n  caused by: {cause}\n  hint: fix the login, then run `castrum plan` again\n",
-            resource.id,
-            added.name
-        )
+    let missing = missing.map(|path| path.name.clone()).collect_vec();
+    let cause = resource.note.clone()?;
+    (!missing.is_empty()).then(|| PlanFinding::UnidentifiedHost {
+        host: resource.id.clone(),
+        node: added.name.clone(),
+        missing,
+        cause,
     })
 }
 
@@ -185,9 +183,7 @@ pub(crate) async fn follow_moved_hosts(
 ) -> Result<Vec<MovedHost>, Error> {
     let Some(record) = record else { return Ok(Vec::new()) };
     let (moved, warnings) = find_moved_hosts(context, record).await?;
-    for warning in &warnings {
-        notifier.note(warning);
-    }
+    notifier.show(&warnings);
 
     for host in &moved {
         let MovedHost { node, from, to, .. } = host;
@@ -195,10 +191,7 @@ pub(crate) async fn follow_moved_hosts(
             if host.is_master && !record.state.is_replaced(node) {
                 return Err(host.master_refusal(record.state.masters().len()));
             }
-            notifier.note(&format!(
-                "note: the address of {node} has changed from {from} to {to}; the node is drained and reinstalled under the \
-                 same name, which deletes its data under `/var/lib/castrum`\n"
-            ));
+            notifier.show(&[PlanFinding::MovedHost { node: node.clone(), from: *from, to: *to }]);
         }
         host.record(record);
     }
@@ -296,12 +289,13 @@ mod tests {
         let warning = |former: &str| {
             login_warning(&resource.path, &[(former.parse().unwrap(), host("192.0.2.1"))].into(), &resources)
         };
-        let text = warning("rack/machine/rack-1").unwrap();
-        assert!(
-            text.contains("is rack-1 at a new address") && text.contains("host key is unknown"),
-            "{text}"
-        );
-        assert_eq!(warning("rack/machine/other-1"), None);
+        let Some(PlanFinding::UnidentifiedHost { missing, cause, .. }) = warning("rack/machine/rack-1")
+        else {
+            panic!("no finding");
+        };
+        assert_eq!(missing, ["rack-1"]);
+        assert!(cause.contains("host key is unknown"), "{cause}");
+        assert!(warning("rack/machine/other-1").is_none());
     }
 
     #[test]

@@ -21,7 +21,7 @@ use castrum_state::keyring::trust::Trust;
 use castrum_state::store::Project;
 
 use super::bastions::warn_about_bastions;
-use super::boot::unreachable_masters_hint;
+use super::boot::unreachable_masters;
 use super::context::ClusterAccess as _;
 use super::fleet::observer_fleet;
 use super::state_copy::fetch_newer;
@@ -90,10 +90,8 @@ pub(crate) async fn preview_with(
         let fleet = observer_fleet(context, &record, &sites, trust.as_ref())?;
         let engine = Engine::observer(sites.clone(), fleet, notifier.listener(Activity::Observe));
         let observed = observe(&engine, &desired).await;
-        if desired.is_bootstrapped()
-            && let Some(hint) = unreachable_masters_hint(&sites, &desired, &observed)
-        {
-            notifier.note(&format!("warning: {hint}\n"));
+        if desired.is_bootstrapped() {
+            notifier.show(unreachable_masters(&sites, &desired, &observed).as_slice());
         }
         newer_state = fetch_newer(&context.project, &*engine.fleet).await?;
         observed

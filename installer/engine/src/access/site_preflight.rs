@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::bastions::bastion_failure;
 use super::preview::Preview;
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// The delays in milliseconds before a cloud is asked again after temporary errors.
@@ -151,8 +152,10 @@ impl Preview {
 
             for failure in failures {
                 if failure.is_warning {
-                    let hint = failure.hint.unwrap_or_default();
-                    notifier.note(&format!("warning: {}\nhint: {hint}\n", failure.message));
+                    notifier.show(&[PlanFinding::ProviderWarning {
+                        message: failure.message,
+                        hint: failure.hint,
+                    }]);
                 } else {
                     all.push(SiteFailure::new(site, failure));
                 }

@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use castrum_backup::{Listing, now};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
-use castrum_model::units::bytes;
 use castrum_model::volumes::ClaimName;
 use castrum_project::error::Error;
-use castrum_state::text::clean;
 use itertools::Itertools;
 
-const HOUR_MILLIS: u64 = 3_600_000;
-const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
+use crate::finding::PlanFinding;
+use crate::text::{DAY_MILLIS, backup_flaw, backup_summary};
+
 /// Only the user may give up more of a claim's history than this for a better backup.
 const MAX_SETBACK_MILLIS: u64 = 2 * DAY_MILLIS;
 /// How long a deleted claim or cluster may still be the one that its name means.
@@ -20,8 +19,7 @@ const NAMESAKE_MILLIS: u64 = 30 * DAY_MILLIS;
 pub(crate) struct Choice {
     /// At most one for each subject.
     pub(crate) backups: Vec<Backup>,
-    /// Whole lines for the user.
-    pub(crate) notes: Vec<String>,
+    pub(crate) findings: Vec<PlanFinding>,
     /// The claims whose backup the user must name, each with a text that names the candidates.
     pub(crate) undecided: BTreeMap<BackupSubject, String>,
 }
@@ -35,11 +33,11 @@ pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Re
     let mut backups: Vec<_> =
         newest.iter().map(|backup| at_common_instant(listing, backup, &newest).clone()).collect();
 
-    let mut notes = Vec::new();
+    let mut findings = Vec::new();
     for subject in subjects {
         let chosen = backups.iter().find(|backup| backup.subject() == *subject);
-        notes.extend(passed_over_warning(listing, subject, chosen));
-        notes.extend(namesake_note(listing, subject));
+        findings.extend(passed_over(listing, subject, chosen));
+        findings.extend(namesake(listing, subject));
     }
 
     let undecided: BTreeMap<_, _> = backups
@@ -47,8 +45,8 @@ pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Re
         .filter_map(|backup| Some((backup.subject(), describe_setback(listing, backup)?)))
         .collect();
     backups.retain(|backup| !undecided.contains_key(&backup.subject()));
-    notes.extend(backups.iter().map(defect_warning));
-    Ok(Choice { backups, notes, undecided })
+    findings.extend(backups.iter().filter_map(defect));
+    Ok(Choice { backups, findings, undecided })
 }
 
 /// Like [`choose_newest`]. Fails if the user must name a backup, as when several claims have recently had one name.
@@ -79,7 +77,7 @@ fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Er
         return Ok(());
     }
 
-    let candidates = newest.into_iter().map(summarize).join(", ");
+    let candidates = newest.into_iter().map(|backup| backup_summary(backup, now())).join(", ");
     let text = format!("several claims have had the name {name}; their newest backups are {candidates}");
     Err(Error::refused(text).hint("choose with `castrum backup restore NAME`; the latest claim may be empty"))
 }
@@ -107,8 +105,8 @@ pub(crate) fn refuse_recent_reset(listing: &Listing, component: &BackupSubject) 
 
     let text = format!(
         "{} may be of a new, empty cluster; the last snapshot of the former one is {}",
-        summarize(newest),
-        summarize(former)
+        backup_summary(newest, now()),
+        backup_summary(former, now())
     );
     Err(Error::refused(text).hint("choose with `--snapshot NAME`"))
 }
@@ -120,62 +118,35 @@ fn describe_setback(listing: &Listing, chosen: &Backup) -> Option<String> {
     (newest.taken_at.since(chosen.taken_at) > MAX_SETBACK_MILLIS).then(|| {
         format!(
             "{} is safer, but much older than {}; choose with `castrum backup restore NAME`",
-            summarize(chosen),
-            summarize(newest)
+            backup_summary(chosen, now()),
+            backup_summary(newest, now())
         )
     })
 }
 
-/// The name, with the age, the size and any flaw.
-fn summarize(backup: &Backup) -> String {
-    let age = match now().since(backup.taken_at) {
-        millis if millis < 2 * HOUR_MILLIS => format!("{} min", millis / 60_000),
-        millis if millis < 2 * DAY_MILLIS => format!("{} hours", millis / HOUR_MILLIS),
-        millis => format!("{} days", millis / DAY_MILLIS),
-    };
-    let caveat = flaw(backup).map_or_default(|text| format!(", {text}"));
-    format!("{} ({age} old, {}{caveat})", backup.name, bytes(backup.bytes()))
+/// The newest backup of a claim that gets an empty volume because it is annotated `skip`.
+pub(crate) fn skipped_claim(listing: &Listing, subject: &BackupSubject) -> Option<PlanFinding> {
+    let newest =
+        listing.of(subject).into_iter().rfind(|backup| backup.reason != BackupReason::BeforeRestore)?;
+    Some(PlanFinding::SkippedClaim { backup: Box::new(newest.clone()), now: now() })
 }
 
-/// Lines about a claim that gets an empty volume because it is annotated `skip`. Empty if it has no backup.
-pub(crate) fn skipped_warning(listing: &Listing, subject: &BackupSubject) -> String {
-    let newest = listing.of(subject).into_iter().rfind(|backup| backup.reason != BackupReason::BeforeRestore);
-    let Some(backup) = newest else { return String::new() };
-    format!(
-        "warning: {subject} is annotated `skip` and gets an empty volume, although it has the backup {}\n\
-         hint: `castrum backup restore {}` restores that data\n",
-        summarize(backup),
-        backup.name
-    )
-}
-
-/// A line about a backup that may not restore correct data. Empty for any other.
-pub(crate) fn defect_warning(backup: &Backup) -> String {
-    let defect = match (&backup.verification, backup.claim().map(|claim| &claim.consistency)) {
-        (Verification::Failed { cause, .. }, _) => format!("has failed its test: {cause}"),
-        (_, Some(Consistency::Live { cause: Some(cause) })) => {
-            format!("is a `live` copy, whose files may not fit together: {cause}")
+/// `None` unless the backup may not restore correct data.
+pub(crate) fn defect(backup: &Backup) -> Option<PlanFinding> {
+    let name = backup.name.clone();
+    match (&backup.verification, backup.claim().map(|claim| &claim.consistency)) {
+        (Verification::Failed { cause, .. }, _) => {
+            Some(PlanFinding::FailedBackup { name, cause: cause.clone() })
         }
-        _ => return String::new(),
-    };
-    format!("warning: `{}` {}\n", backup.name, clean(&defect))
+        (_, Some(Consistency::Live { cause: Some(cause) })) => {
+            Some(PlanFinding::LiveBackup { name, cause: cause.clone() })
+        }
+        _ => None,
+    }
 }
 
 fn claim_of(backup: &Backup) -> Option<&ClaimName> {
     backup.claim().map(|content| &content.claim)
-}
-
-/// Why the backup is not the first choice.
-fn flaw(backup: &Backup) -> Option<&'static str> {
-    if matches!(backup.verification, Verification::Failed { .. }) {
-        Some("failed its test")
-    } else if backup.reason == BackupReason::BeforeRestore {
-        Some("saved before a restore")
-    } else if backup.is_consistent() {
-        None
-    } else {
-        Some("a `live` copy")
-    }
 }
 
 /// The claims of a pod are cloned together. If one of them must go back to an older backup, so do the others.
@@ -186,33 +157,20 @@ fn at_common_instant<'a>(listing: &'a Listing, backup: &'a Backup, newest: &[&Ba
         simultaneous.any(|other| claim_of(other).is_some_and(|name| name.namespace == claim.namespace))
     };
 
-    let mut good = listing.of(&backup.subject()).into_iter().filter(|other| flaw(other).is_none());
+    let mut good = listing.of(&backup.subject()).into_iter().filter(|other| backup_flaw(other).is_none());
     good.find(is_shared).unwrap_or(backup)
 }
 
-fn passed_over_warning(
-    listing: &Listing,
-    subject: &BackupSubject,
-    chosen: Option<&Backup>,
-) -> Option<String> {
-    let is_newer = |other: &&Backup| {
-        other.subject() == *subject && chosen.is_none_or(|chosen| other.taken_at > chosen.taken_at)
-    };
-    let describe = |other: &Backup| {
-        let reason = flaw(other)
-            .unwrap_or("another claim of its pod has no good backup of that time, or its date is wrong");
-        format!("{} ({reason})", other.name)
-    };
-
-    let newer = listing.backups.iter().rev().filter(is_newer).map(describe).join(", ");
-    (!newer.is_empty())
-        .then(|| format!("warning: these newer backups of {subject} are restored only by name: {newer}\n"))
+fn passed_over(listing: &Listing, subject: &BackupSubject, chosen: Option<&Backup>) -> Option<PlanFinding> {
+    let is_newer = |other: &&Backup| chosen.is_none_or(|chosen| other.taken_at > chosen.taken_at);
+    let newer = listing.of(subject).into_iter().rev().filter(is_newer).cloned().collect_vec();
+    (!newer.is_empty()).then(|| PlanFinding::PassedOverBackups { subject: subject.clone(), newer })
 }
 
 /// A claim that was deleted and created again is often empty, so its predecessor may have the wanted data.
-fn namesake_note(listing: &Listing, subject: &BackupSubject) -> Option<String> {
+fn namesake(listing: &Listing, subject: &BackupSubject) -> Option<PlanFinding> {
     let last = last_of_namesakes(listing, subject)?;
-    Some(format!("note: another claim has had the name {subject}; its last backup is {}\n", last.name))
+    Some(PlanFinding::NamesakeClaim { subject: subject.clone(), last_backup: last.name.clone() })
 }
 
 #[cfg(test)]
@@ -240,13 +198,13 @@ mod tests {
         }
     }
 
-    /// The names of the chosen backups, and the notes.
-    fn choose(backups: Vec<Backup>, claims: &[&str]) -> (String, String) {
+    /// The names of the chosen backups, and the findings.
+    fn choose(backups: Vec<Backup>, claims: &[&str]) -> (String, Vec<PlanFinding>) {
         let claims =
             claims.iter().map(|&name| ClaimName { namespace: "shop".to_owned(), name: name.to_owned() });
         let listing = Listing { backups, unreadable: Vec::new() };
         let choice = choose_by_name(&listing, &claims.collect_vec()).unwrap();
-        (choice.backups.iter().map(|backup| &backup.name).join(" "), choice.notes.concat())
+        (choice.backups.iter().map(|backup| &backup.name).join(" "), choice.findings)
     }
 
     #[test]
@@ -261,19 +219,24 @@ mod tests {
             backup("uploads", "c", 4),
         ];
 
-        let (chosen, notes) = choose(backups, &["data", "wal", "uploads"]);
+        let (chosen, findings) = choose(backups, &["data", "wal", "uploads"]);
         assert_eq!(chosen, "data-1 wal-1 uploads-4");
-        assert!(
-            notes.contains("data-3 (another claim") && notes.contains("wal-3 (failed its test)"),
-            "{notes}"
-        );
+
+        let passed_over = findings.iter().flat_map(|finding| match finding {
+            PlanFinding::PassedOverBackups { newer, .. } => newer.as_slice(),
+            _ => &[],
+        });
+        let flaws = passed_over.map(|backup| (backup.name.as_str(), backup_flaw(backup))).collect_vec();
+        assert_eq!(flaws, [("data-3", None), ("wal-3", Some("failed its test"))]);
     }
 
     #[test]
     fn the_last_backup_of_a_deleted_claim_of_the_same_name_is_named() {
-        let (chosen, notes) = choose(vec![backup("data", "old", 1), backup("data", "new", 2)], &["data"]);
+        let (chosen, findings) = choose(vec![backup("data", "old", 1), backup("data", "new", 2)], &["data"]);
         assert_eq!(chosen, "data-2");
-        assert!(notes.contains("its last backup is data-1"), "{notes}");
+        assert!(
+            matches!(&findings[..], [PlanFinding::NamesakeClaim { last_backup, .. }] if last_backup == "data-1")
+        );
     }
 
     #[test]

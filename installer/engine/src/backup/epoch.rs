@@ -33,29 +33,10 @@ pub(crate) async fn adopt_epoch(
     Ok(())
 }
 
-fn is_new_cluster(preview: &Preview) -> bool {
+pub(crate) fn is_new_cluster(preview: &Preview) -> bool {
     let Preview { desired, observed, .. } = preview;
     desired.state.applied_components().is_empty()
         && desired.masters().all(|(name, _)| observed.heartbeat(name).is_none())
-}
-
-/// Empty unless the plan creates an empty cluster in the place of one that has backups.
-pub(crate) async fn former_cluster_warning(context: &Context, preview: &Preview) -> Result<String, Error> {
-    if !context.environment().has_machines() || !is_new_cluster(preview) {
-        return Ok(String::new());
-    }
-
-    let store = default_store(context).await?.store;
-    let listing = store.list().await?;
-    let Some(last) = listing.backups.iter().rfind(|backup| backup.component().is_some()) else {
-        return Ok(String::new());
-    };
-    Ok(format!(
-        "warning: this creates an EMPTY cluster, although `{}` has the backups of a former one, up to {}\n\
-         hint: to get that cluster back, run `castrum backup restore --all` instead\n",
-        store.location(),
-        last.name
-    ))
 }
 
 /// Must precede raising the bucket's epoch, so that `apply` lifts the fence if the restore fails before it has begun.

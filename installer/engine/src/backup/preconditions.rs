@@ -9,8 +9,7 @@ use castrum_software::kubernetes::backups;
 
 use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
-
-const FINISH_REBUILD: &str = "run `castrum backup restore --all` again";
+use crate::finding::PlanFinding;
 
 /// Whether the blueprint has the components that back up claims and images.
 pub(crate) fn backs_up_volumes(context: &Context) -> bool {
@@ -46,20 +45,15 @@ pub(crate) fn require_data(context: &Context) -> Result<ClusterRecord, Error> {
     Ok(record)
 }
 
-/// Empty unless a rebuild was interrupted.
-pub(crate) fn rebuild_warning(record: &ClusterRecord) -> String {
-    if record.state.rebuild().is_none() {
-        return String::new();
-    }
-    format!(
-        "warning: the rebuild of the cluster has not ended, so data may be missing\nhint: {FINISH_REBUILD}\n"
-    )
+pub(crate) fn unfinished_rebuild(record: &ClusterRecord) -> Option<PlanFinding> {
+    record.state.rebuild().map(|_| PlanFinding::UnfinishedRebuild)
 }
 
 /// The backups of a cluster that still lacks its data would displace the good ones.
 pub(crate) fn refuse_during_restore(record: &ClusterRecord) -> Result<(), Error> {
     if record.state.rebuild().is_some() {
-        return Err(Error::refused("the rebuild of the cluster has not ended").hint(FINISH_REBUILD));
+        return Err(Error::refused("the rebuild of the cluster has not ended")
+            .hint("run `castrum backup restore --all` again"));
     }
     if let Some(component) = record.state.restores().keys().next() {
         return Err(Error::refused(format!("the restore of {component} has not ended"))

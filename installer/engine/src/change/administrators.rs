@@ -12,22 +12,11 @@ use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::software_validation::generated_names;
 use castrum_state::keyring::{AdministratorKey, Administrators, KeyringFile, PersonalKeys};
-use itertools::Itertools as _;
 
 use super::report::PlanReport;
 use crate::access::preview::Preview;
+use crate::finding::PlanFinding;
 use crate::software::Software;
-
-/// The things that a removed administrator keeps after a rotation, each with the next step.
-const NOT_ROTATED: [&str; 7] = [
-    "the backups taken so far or during this run, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
-    "the credentials of providers, buckets and registries, and logins on `ssh` hosts; revoke them where they were issued",
-    "the secrets that the blueprint reads with `env:` or `file:`, and the keys of SOPS files; replace them",
-    "the nodes' own keys and SSH host keys, which they could copy as root, and join tokens for up to four hours; if in doubt, run `castrum node replace`",
-    "the content of Secrets, including the keys of HTTPS certificates; replace the values that matter",
-    "anything that they created in the cluster or on a node, such as a role binding or a privileged pod; review the audit log",
-    "their access until the rotation has ended, in which they could read the new keys on a master; block their addresses first",
-];
 
 /// A difference between two lists of administrators.
 pub(crate) struct AdministratorChange {
@@ -49,8 +38,12 @@ impl AdministratorChange {
         !self.removed().is_empty()
     }
 
-    /// Adds the change and its consequences to a plan. `kept_passwords` are the [`passwords_in_use`].
-    pub(crate) fn add_to(&self, report: &mut PlanReport, kept_passwords: &BTreeSet<String>) {
+    /// Adds the change to a plan, and returns its consequences. `kept_passwords` are the [`passwords_in_use`].
+    pub(crate) fn add_to(
+        &self,
+        report: &mut PlanReport,
+        kept_passwords: &BTreeSet<String>,
+    ) -> Vec<PlanFinding> {
         let values = |administrators: &Administrators| -> Fields {
             administrators.iter().map(|(name, key)| (name.to_owned(), key.fingerprint().into())).collect()
         };
@@ -61,33 +54,16 @@ impl AdministratorChange {
             fields: compare(&values(&self.before), &values(&self.after), |_, _| false),
         });
 
+        let mut findings = Vec::new();
         if self.before.is_empty() {
-            report.notes.push(
-                "the key file or passphrase will no longer open the keyring, and you must commit the lock file; if \
-                 a person who is not listed had one, run `castrum keys rotate` afterwards"
-                    .to_owned(),
-            );
+            findings.push(PlanFinding::FirstAdministrators);
         }
         if self.rotates_keys() {
-            report.notes.push(format!(
-                "removing the key of {} rotates the keyring's key, the CAs, and the keys for SSH, manifests, joining, \
-                 tokens, Secrets, new backups and new generated passwords; afterwards, commit the lock file and \
-                 issue all kubeconfigs again",
-                self.removed().names()
-            ));
-            report.notes.push(
-                "the rotation restarts the platform on each node three times, including the ingress and DNS, so apps \
-                 can fail requests for a few seconds each time"
-                    .to_owned(),
-            );
-            if !kept_passwords.is_empty() {
-                report.notes.push(format!(
-                    "not rotated: the generated passwords {}; after this run, give each another name with `generated:NAME`",
-                    kept_passwords.iter().join(", ")
-                ));
-            }
-            report.notes.extend(NOT_ROTATED.map(|kept| format!("not rotated: {kept}")));
+            let names = self.removed().names();
+            findings
+                .push(PlanFinding::RemovedAdministrators { names, kept_passwords: kept_passwords.clone() });
         }
+        findings
     }
 
     /// Refuses a removal of all administrators, and one that would leave the person with access.

@@ -12,7 +12,7 @@ use super::frontend::{Confirmation, Frontend, Report};
 use super::prepare::Plan;
 use super::report::PlanReport;
 use super::safeguards::irreversible_differences;
-use crate::text::difference_sentence;
+use crate::finding::PlanFinding;
 
 /// Proof that a change was shown and approved. Only this module creates one, and no run starts without one.
 pub(crate) struct Approval {
@@ -104,8 +104,8 @@ impl<'a> CheckedPlan<'a> {
             request = Confirmation::Implied("This verifies the cluster.");
         }
         for (component, difference) in irreversible_differences(&report.changes) {
-            let description = difference_sentence(difference);
-            frontend.note(&format!("warning: irreversible change to `{component}`: {description}\n"));
+            let (component, difference) = (component.clone(), difference.clone());
+            frontend.show(&[PlanFinding::IrreversibleChange { component, difference }]);
         }
 
         if report.forecast.is_truncated() {

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::access::site_preflight::is_cloud;
-use crate::notifier::Notifier;
+use crate::finding::PlanFinding;
 
 /// Identical items that a cloud charges for.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
@@ -26,12 +26,10 @@ fn may_add_items(step: &EnsureStep) -> bool {
     step.create || step.path.kind == ResourceKind::Network
 }
 
-pub(super) async fn billed_items(
-    sites: &Sites,
-    forecast: &Forecast,
-    notifier: &dyn Notifier,
-) -> Vec<BilledItem> {
+/// Returns the items, and a finding for each cloud that could not be asked.
+pub(super) async fn billed_items(sites: &Sites, forecast: &Forecast) -> (Vec<BilledItem>, Vec<PlanFinding>) {
     let mut all = Vec::new();
+    let mut findings = Vec::new();
     for (site, provider) in sites.0.iter().filter(|(_, provider)| is_cloud(provider.as_ref())) {
         let mut resources = BTreeMap::new();
         for step in forecast.steps() {
@@ -50,10 +48,7 @@ pub(super) async fn billed_items(
         let items = provider.billing(&specs).await.unwrap_or_else(|failure| {
             // Preflight reports the lasting causes, such as an unknown machine type.
             if failure.class.is_retryable() {
-                notifier.note(&format!(
-                    "warning: the plan lacks the billed items of site `{site}`: {}\n",
-                    failure.message
-                ));
+                findings.push(PlanFinding::BillingUnknown { site: site.clone(), cause: failure.message });
             }
             Vec::new()
         });
@@ -67,5 +62,5 @@ pub(super) async fn billed_items(
             all.push(BilledItem { site: site.clone(), description, resources });
         }
     }
-    all
+    (all, findings)
 }

@@ -5,12 +5,15 @@ use castrum_planner::plan::{Action, EnsureStep};
 use castrum_planner::record::StateChange;
 use castrum_project::error::{Error, ErrorClass};
 
+use super::frontend::Frontend;
 use super::intent::Goal;
 use super::prepare::Plan;
 use super::safeguards::refuse_without_keyring;
 use super::saved_plan::plan_digest;
 use crate::access::site_preflight::{NewImages, preflight};
-use crate::notifier::Notifier;
+use crate::backup::stages::bucket;
+use crate::finding::PlanFinding;
+use crate::notifier::{FindingCollector, Notifier as _};
 
 /// A plan that has passed every safety check.
 pub(crate) struct CheckedPlan<'a> {
@@ -20,7 +23,7 @@ pub(crate) struct CheckedPlan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(crate) async fn check(self, notifier: &dyn Notifier) -> Result<CheckedPlan<'a>, Error> {
+    pub(crate) async fn check(mut self, frontend: &dyn Frontend) -> Result<CheckedPlan<'a>, Error> {
         self.preview.refuse_without_masters(self.record.as_ref())?;
         if self.intent.goal != Goal::Restore
             && let Some(store) = self.context.stack.recoverable_store()
@@ -36,14 +39,19 @@ impl<'a> Plan<'a> {
             }
             _ => error,
         })?;
+
+        let notifier = &FindingCollector::new(frontend);
         let images = preflight(&self.preview, notifier).await?;
         refuse_without_keyring(&self.context.project, &self.preview.observed)?;
 
         let desired = &self.preview.desired;
         let is_new = !desired.is_bootstrapped() && self.preview.observed.resources.is_empty();
         if is_new && desired.masters().count() == 1 {
-            notifier.note("warning: a cluster with 1 master does not survive its loss; keep backups, or use 3 masters\n");
+            notifier.show(&[PlanFinding::SingleMaster]);
         }
+        notifier.show(bucket::check(&self, frontend.is_dry_run()).await?.as_slice());
+
+        self.report.findings.extend(notifier.take());
         Ok(CheckedPlan { plan: self, images })
     }
 

@@ -14,12 +14,11 @@ use castrum_project::pin::changed_archives;
 use castrum_project::platform::PlatformSpec;
 use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
 use castrum_state::store::Project;
-use castrum_state::text::clean;
 
 use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::every_api_server;
 use crate::access::upstream;
-use crate::notifier::Notifier;
+use crate::finding::PlanFinding;
 
 fn minor(version: &str) -> Option<(u64, u64)> {
     release_of(version).as_ref().map(minor_of)
@@ -123,15 +122,11 @@ pub(crate) fn before_upgrade(context: &Context, version: &str) -> Result<(Contex
 }
 
 /// Before either stage starts, finds what would keep the upgrade in `pins` from being committed, or would break then.
-pub(crate) async fn review_minor_upgrade(
-    context: &Context,
-    notifier: &dyn Notifier,
-    pins: &Pins,
-) -> Result<(), Error> {
+pub(crate) async fn review_minor_upgrade(context: &Context, pins: &Pins) -> Result<Vec<PlanFinding>, Error> {
     let platform = context.platform();
     let origin = upgrade_origin(platform, &context.project, pins)?;
     if origin.is_none_or(|applied| applied.emulated_version() == pins.emulated_version()) {
-        return Ok(());
+        return Ok(Vec::new());
     }
     // An offline bundle has already pinned the new version, and cannot look anything up.
     let version = platform.stack_version(pins)?;
@@ -139,22 +134,19 @@ pub(crate) async fn review_minor_upgrade(
         committed_pins(platform, pins).await?;
     }
     if !context.has_kubernetes_api() {
-        return Ok(());
+        return Ok(Vec::new());
     }
 
     // Each API server counts only its own requests.
-    let mut warnings = BTreeSet::new();
+    let mut in_use = BTreeSet::new();
+    let mut unchecked = Vec::new();
     for (master, cluster) in every_api_server(context).await? {
         match async { Ok::<_, Error>(removed_apis_in_use(&cluster?.client, &version).await?) }.await {
-            Ok(found) => warnings.extend(found),
-            Err(error) => warnings.extend([format!(
-                "{master} was not checked for the use of removed APIs: {}",
-                error.summary()
-            )]),
+            Ok(found) => in_use.extend(found),
+            Err(error) => {
+                unchecked.push(PlanFinding::RemovedApisUnchecked { master, cause: error.summary() })
+            }
         }
     }
-    for warning in warnings {
-        notifier.note(&format!("warning: {}\n", clean(&warning)));
-    }
-    Ok(())
+    Ok(in_use.into_iter().map(|sentence| PlanFinding::RemovedApi { sentence }).chain(unchecked).collect())
 }

@@ -1,10 +1,10 @@
-//! The first stage of a change: observes the cluster and computes the plan. It writes nothing.
+//! The first stage of a change: observes the cluster, computes the plan and collects the findings. It writes nothing.
 
 use std::collections::BTreeSet;
 
 use castrum_config::{firewall, watch};
 use castrum_model::names::SiteName;
-use castrum_planner::change::update_replacement_marks;
+use castrum_planner::change::{Change, update_replacement_marks};
 use castrum_planner::desired::Desired;
 use castrum_planner::firewall::revoked_admin_access;
 use castrum_planner::observed::Observed;
@@ -36,10 +36,11 @@ use crate::access::refusals::find_refusals;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
-use crate::backup::preconditions::rebuild_warning;
+use crate::backup::preconditions::unfinished_rebuild;
 use crate::backup::stages::plan::plan_claims;
 use crate::backup::stages::{bucket, upgrade};
-use crate::notifier::Notifier;
+use crate::finding::{PlanFinding, version_findings};
+use crate::notifier::{FindingCollector, Notifier};
 use crate::software::Software;
 
 /// An intent, with the observation that it was planned against.
@@ -61,7 +62,7 @@ pub(crate) async fn prepare<'a>(
     frontend: &dyn Frontend,
     mut intent: Intent<'a>,
 ) -> Result<Plan<'a>, Error> {
-    let notifier: &dyn Notifier = frontend;
+    let notifier = &FindingCollector::new(frontend);
     let mut skips_backup = frontend.skips_backup();
     let options = &mut intent.options;
     if let Some(saved) = &options.saved {
@@ -96,36 +97,35 @@ pub(crate) async fn prepare<'a>(
             administrators::passwords_in_use(&context.blueprint, software, record.as_ref(), &report.software);
     }
     if let Some(change) = administrator_change {
-        change.add_to(&mut report, &kept_passwords);
+        notifier.show(&change.add_to(&mut report, &kept_passwords));
     }
-    report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
+    let (billed, unbilled) = billed_items(&preview.sites, &report.forecast).await;
+    report.billed = billed;
+    notifier.show(&unbilled);
 
     report.data_loss.skips_backup = skips_backup;
     plan_data_changes(context, &preview, &mut report).await?;
     let may_restore = intent.goal.requires_health() || intent.allows_restores;
     plan_claims(context, notifier, &preview, &mut report, may_restore).await?;
     if intent.goal.requires_health() && record.is_some() {
-        bucket::warn_of_former_cluster(context, notifier, &preview).await;
+        notifier.show(bucket::former_cluster(context, &preview).await.as_slice());
     }
 
-    notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
+    if let Some(record) = &record {
+        notifier.show(&version_findings(context.platform().release_mismatches(&record.pins)));
+    }
     if intent.goal.requires_health() {
-        report.notes.extend(new_terms(context, &preview));
-        report.notes.extend(masters_access(context, &preview.desired));
-        report.notes.extend(newly_closed_ports(context, &preview.desired, record.as_ref()));
-        report.notes.extend(wireguard::plan_notes(&preview.desired));
+        notifier.show(&consequences(context, &preview, record.as_ref()));
     }
-    if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
-        for refusal in find_refusals(context, &preview).await {
-            notifier.note(&format!("warning: {refusal}\n"));
-        }
-    }
-    if preview.may_have_api() {
-        warn_of_refused_workloads(context, notifier, &report).await;
+    if context.has_kubernetes_api() && preview.may_have_api() {
+        notifier.show(&refused_objects(context, &preview, &report.changes).await);
+        notifier.show(&refused_workloads(context, &report.changes).await);
     }
     if let Some(record) = &record {
-        review_minor_upgrade(context, notifier, &record.pins).await?;
+        notifier.show(&review_minor_upgrade(context, &record.pins).await?);
     }
+
+    report.findings = notifier.take();
     Ok(Plan { context, intent, record, preview, software, kept_passwords, report })
 }
 
@@ -156,77 +156,83 @@ fn plan_keys(
     Ok(change)
 }
 
+/// The effects of an `apply` that no step shows. They need no cluster.
+pub(super) fn consequences(
+    context: &Context,
+    preview: &Preview,
+    record: Option<&ClusterRecord>,
+) -> Vec<PlanFinding> {
+    let mut findings = Vec::from_iter(new_terms(context, preview));
+    findings.extend(masters_access(context, &preview.desired));
+    findings.extend(newly_closed_ports(context, &preview.desired, record));
+    findings.extend(wireguard::tunnel_changes(&preview.desired).into_iter().map(PlanFinding::Tunnel));
+    findings
+}
+
 /// Names the CA's terms until an `apply` has accepted them.
-pub(super) fn new_terms(context: &Context, preview: &Preview) -> Option<String> {
+fn new_terms(context: &Context, preview: &Preview) -> Option<PlanFinding> {
     let https = context.blueprint.https.as_ref()?;
     let applied = preview.desired.state.applied_components();
     let mut servers = applied.values().flatten().filter_map(|config| config.inputs.get("https.server"));
 
     let is_new = !servers.any(|server| *server == https.server);
-    is_new.then(|| format!("with `https`, {} accepts {}", https.email, https.terms()))
+    is_new.then(|| PlanFinding::NewTerms(https.clone()))
 }
 
-/// Says what the masters gain with `watch.onMasters`, and what they still know without it.
-pub(super) fn masters_access(context: &Context, desired: &Desired) -> Option<String> {
+fn masters_access(context: &Context, desired: &Desired) -> Option<PlanFinding> {
     let is_applied =
         context.stack.kubernetes && desired.state.applied_components().contains_key(watch::COMPONENT);
-    let note = match (context.blueprint.watch.on_masters.is_some(), is_applied) {
-        (true, false) => {
-            "with `watch.onMasters`, every administrator of the cluster, and root on a master, then holds the keyring and the \
-             providers' credentials"
-        }
-        (false, true) => {
-            "the masters have known the keyring and the credentials of `watch.onMasters`; revoke those, and run \
-             `castrum keys reseal` and `castrum keys rotate`"
-        }
-        _ => return None,
-    };
-    Some(note.to_owned())
+    match (context.blueprint.watch.on_masters.is_some(), is_applied) {
+        (true, false) => Some(PlanFinding::WatchOnMastersEnabled),
+        (false, true) => Some(PlanFinding::WatchOnMastersDisabled),
+        _ => None,
+    }
 }
 
 /// Names the closed ports until an `apply` has added the firewall, and after that the sources that lose their access.
-pub(super) fn newly_closed_ports(
+fn newly_closed_ports(
     context: &Context,
     desired: &Desired,
     record: Option<&ClusterRecord>,
-) -> Vec<String> {
+) -> Vec<PlanFinding> {
     let is_enabled = context.stack.kubernetes && context.stack.components.contains_key(firewall::COMPONENT);
     if !is_enabled {
         return Vec::new();
     }
 
     let is_applied = desired.state.applied_components().contains_key(firewall::COMPONENT);
-    match record {
-        Some(record) if is_applied => revoked_admin_access(&context.blueprint, &context.stack, record),
-        _ => desired.renderer.firewall_summary().into_iter().collect(),
+    if is_applied && let Some(record) = record {
+        let revoked = revoked_admin_access(&context.blueprint, &context.stack, record);
+        return revoked.into_iter().map(PlanFinding::RevokedAccess).collect();
     }
+    desired
+        .renderer
+        .firewall_summary()
+        .into_iter()
+        .map(|sentence| PlanFinding::ClosedPorts { sentence })
+        .collect()
 }
 
 /// A new version of a controller may refuse objects that the running one serves.
-fn may_refuse_more(report: &PlanReport) -> bool {
-    report.changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str()))
+async fn refused_objects(context: &Context, preview: &Preview, changes: &[Change]) -> Vec<PlanFinding> {
+    if !changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str())) {
+        return Vec::new();
+    }
+    let sentences = find_refusals(context, preview).await;
+    sentences.into_iter().map(|sentence| PlanFinding::RefusedObject { sentence }).collect()
 }
 
 /// Stricter security settings spare running pods, so their workloads would fail only later, such as in the next drain.
-async fn warn_of_refused_workloads(context: &Context, notifier: &dyn Notifier, report: &PlanReport) {
-    let changes_security =
-        report.changes.iter().any(|change| change.component.as_str() == security::COMPONENT);
-    if !changes_security || !context.has_kubernetes_api() {
-        return;
+async fn refused_workloads(context: &Context, changes: &[Change]) -> Vec<PlanFinding> {
+    if !changes.iter().any(|change| change.component.as_str() == security::COMPONENT) {
+        return Vec::new();
     }
     let list = async { Ok::<_, Error>(exceptions_in_use(&kubernetes(context).await?.client).await?) };
-    match list.await {
-        Ok(needed) => {
-            for warning in security::warnings(&needed, &context.blueprint) {
-                notifier
-                    .note(&format!("warning: existing workloads could not replace their pods: {warning}\n"));
-            }
-        }
-        Err(error) => notifier.note(&format!(
-            "warning: existing workloads were not checked against the security settings: {}\n",
-            error.summary()
-        )),
-    }
+    let sentences = match list.await {
+        Ok(needed) => security::warnings(&needed, &context.blueprint),
+        Err(error) => return vec![PlanFinding::WorkloadsUnchecked { cause: error.summary() }],
+    };
+    sentences.into_iter().map(|sentence| PlanFinding::RefusedWorkloads { sentence }).collect()
 }
 
 /// Tells the user if the lock file differs from the applied pins, as after `git revert` or in an outdated checkout. Other
@@ -240,11 +246,7 @@ async fn follow_lock_file(
     if applied.pins == wanted.pins || applied.state.applied_components().is_empty() {
         return Ok(());
     }
-    notifier.note(&format!(
-        "warning: `{}` pins other versions than the last `apply` used, and this plan follows it\n\
-         hint: unless you reverted the file on purpose, pull its newest version first\n",
-        context.project.lock_path().display()
-    ));
+    notifier.show(&[PlanFinding::OtherPins(context.project.lock_path())]);
 
     let changed =
         wanted.pins.images.iter().filter(|(key, image)| applied.pins.images.get(*key) != Some(*image));
@@ -330,8 +332,8 @@ async fn observe(
     }
     if intent.goal.requires_health() {
         let age = if record.is_some() { ClusterAge::Existing } else { ClusterAge::New };
-        notifier.note(&context.platform().version_notes(&current, age));
-        notifier.note(&rebuild_warning(&current));
+        notifier.show(&version_findings(context.platform().version_notes(&current, age)));
+        notifier.show(unfinished_rebuild(&current).as_slice());
     }
 
     // A bundle gives a new cluster a record, but that cluster has no resources. An unreachable `ssh` host would count as one.

@@ -24,6 +24,7 @@ use super::infrastructure::{WATCH_SECTION, changed_addresses, changed_policy, ch
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
+use crate::finding::PlanFinding;
 use crate::notifier::{Notifier, note_if_slow};
 
 /// A forecast that takes longer gets [`SLOW_FORECAST_NOTE`].
@@ -44,8 +45,8 @@ pub struct PlanReport {
     pub changes_administrators: bool,
     /// What the clouds will bill for the new resources.
     pub billed: Vec<BilledItem>,
-    /// Consequences that no step shows: the terms that a run accepts, and the ports that it closes.
-    pub notes: Vec<String>,
+    /// The warnings, and the consequences that no step shows, in the order in which the notifier got them.
+    pub findings: Vec<PlanFinding>,
     pub disruption: DisruptionReport,
     /// The changes to releases, which follow the steps of `forecast`.
     pub software: SoftwarePlan,
@@ -152,7 +153,7 @@ impl Preview {
             infrastructure: Vec::new(),
             changes_administrators: false,
             billed: Vec::new(),
-            notes: Vec::new(),
+            findings: Vec::new(),
             disruption: DisruptionReport::default(),
             volume_moves: Vec::new(),
             data_loss: DataLossPlan::default(),

@@ -31,13 +31,15 @@ use super::administrators::{self, AdministratorChange};
 use super::emulation::{review_minor_upgrade, select_emulation};
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
-use super::prepare::{masters_access, new_terms, newly_closed_ports};
+use super::prepare::consequences;
 use super::report::{BaseRevision, PlanReport};
 use super::safeguards::refuse_fixed_settings;
 use crate::access::context::ClusterAccess as _;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
+use crate::finding::{PlanFinding, version_findings};
+use crate::notifier::{FindingCollector, Notifier};
 use crate::software::Software;
 use crate::software::offline::{AssumedReleases, plan_without_cluster};
 
@@ -71,13 +73,11 @@ pub async fn plan_against_revision(
         })?);
     }
 
+    let notifier = &FindingCollector::new(frontend);
     if let Some(applied) = &applied
         && applied.keyring_key != context.project.keyring_pin().read()?
     {
-        frontend.note(
-            "warning: the lock file has another `keyring_key`, so Castrum would trust another keyring\n\
-             hint: merge this only if an administrator's `apply` or `keys reseal` wrote that line\n",
-        );
+        notifier.show(&[PlanFinding::OtherKeyringKey]);
     }
 
     // On some platforms, a mirror supplies Helm and kubectl together with their checksums.
@@ -85,8 +85,9 @@ pub async fn plan_against_revision(
     let has_new_mirrors = context.blueprint.stack.mirrors != mirrors;
     context.blueprint.stack.mirrors = mirrors;
 
-    let planned = plan(&context, applied.as_ref(), frontend, delete_volumes).await;
-    let report = planned.map_err(|error| head.relabel_error(error))?;
+    let planned = plan(&context, applied.as_ref(), notifier, delete_volumes).await;
+    let mut report = planned.map_err(|error| head.relabel_error(error))?;
+    report.data_loss.skips_backup = frontend.skips_backup();
     let mut unchecked = unchecked(&context, applied.as_ref(), &report);
     if has_new_mirrors {
         unchecked
@@ -95,7 +96,7 @@ pub async fn plan_against_revision(
 
     let base =
         BaseRevision { revision: revision.to_owned(), commit, has_blueprint: applied.is_some(), unchecked };
-    Ok(PlanReport { base: Some(base), ..report })
+    Ok(PlanReport { base: Some(base), findings: notifier.take(), ..report })
 }
 
 /// A lock file that the base lacks describes the same cluster, and is no upgrade.
@@ -187,24 +188,21 @@ async fn with_versions(
 async fn plan(
     context: &Context,
     applied: Option<&AssumedCluster>,
-    frontend: &dyn Frontend,
+    notifier: &dyn Notifier,
     delete_volumes: bool,
 ) -> Result<PlanReport, Error> {
     let platform = context.platform();
     let (record, software) =
-        with_versions(context, planned_record(context, applied, frontend).await?).await?;
+        with_versions(context, planned_record(context, applied, notifier).await?).await?;
     let age = if applied.is_some() { ClusterAge::Existing } else { ClusterAge::New };
-    frontend.note(&platform.version_notes(&record, age));
+    notifier.show(&version_findings(platform.version_notes(&record, age)));
 
-    let preview = observe(context, applied, &record, frontend).await?;
+    let preview = observe(context, applied, &record, notifier).await?;
     let existing = applied.is_some().then_some(&record);
     refuse_fixed_settings(&context.blueprint, existing, &preview)?;
     preview.masters(existing)?;
-    let mut report = preview.plan(frontend, platform, &context.document, existing)?;
-    report.notes.extend(new_terms(context, &preview));
-    report.notes.extend(masters_access(context, &preview.desired));
-    report.notes.extend(newly_closed_ports(context, &preview.desired, existing));
-    report.notes.extend(castrum_planner::wireguard::plan_notes(&preview.desired));
+    let mut report = preview.plan(notifier, platform, &context.document, existing)?;
+    notifier.show(&consequences(context, &preview, existing));
 
     let none = AssumedReleases::default();
     let assumed = applied.map_or(&none, |applied| &applied.releases);
@@ -212,7 +210,7 @@ async fn plan(
     report.software =
         plan_without_cluster(platform, &record.pins, assumed, &deployments, delete_volumes).await?;
     if let Some(applied) = applied {
-        plan_administrators(context, applied, &software, &mut report)?;
+        notifier.show(&plan_administrators(context, applied, &software, &mut report)?);
     }
 
     let losses = &mut report.data_loss.losses;
@@ -220,7 +218,6 @@ async fn plan(
     losses.extend(lost_with_resources(&preview.desired, &preview.observed, &preview.removals(), None));
     losses.sort_by(|a, b| a.data.cmp(&b.data));
     losses.dedup_by(|a, b| a.data == b.data);
-    report.data_loss.skips_backup = frontend.skips_backup();
     Ok(report)
 }
 
@@ -229,23 +226,22 @@ fn plan_administrators(
     applied: &AssumedCluster,
     software: &Software,
     report: &mut PlanReport,
-) -> Result<(), Error> {
+) -> Result<Vec<PlanFinding>, Error> {
     let blueprint = &context.blueprint;
     let declared = administrators::declared(blueprint)?;
-    if let Some(change) = AdministratorChange::between(applied.administrators.clone(), declared) {
-        change.refuse_unsafe_removal(blueprint, RotationStage::Steady)?;
-        let kept =
-            administrators::passwords_in_use(blueprint, software, Some(&applied.record), &report.software);
-        change.add_to(report, &kept);
-    }
-    Ok(())
+    let Some(change) = AdministratorChange::between(applied.administrators.clone(), declared) else {
+        return Ok(Vec::new());
+    };
+    change.refuse_unsafe_removal(blueprint, RotationStage::Steady)?;
+    let kept = administrators::passwords_in_use(blueprint, software, Some(&applied.record), &report.software);
+    Ok(change.add_to(report, &kept))
 }
 
 /// Makes the assumed record the state of the checkout, and returns it with the versions and the moves that are now declared.
 async fn planned_record(
     context: &Context,
     applied: Option<&AssumedCluster>,
-    frontend: &dyn Frontend,
+    notifier: &dyn Notifier,
 ) -> Result<ClusterRecord, Error> {
     let Some(applied) = applied else {
         // No site exists yet, so none may be opened under a name that only the lock file has.
@@ -269,7 +265,7 @@ async fn planned_record(
 
     let mut record = context.existing_record()?;
     select_emulation(context.platform(), &context.project, &mut record.pins)?;
-    review_minor_upgrade(context, frontend, &record.pins).await?;
+    notifier.show(&review_minor_upgrade(context, &record.pins).await?);
     refuse_renamed(&context.blueprint, Some(&record))?;
     record.begin_site_moves(&context.blueprint);
     Ok(record)
@@ -279,14 +275,14 @@ async fn observe(
     context: &Context,
     applied: Option<&AssumedCluster>,
     record: &ClusterRecord,
-    frontend: &dyn Frontend,
+    notifier: &dyn Notifier,
 ) -> Result<Preview, Error> {
     let observe_at = |now: Timestamp| match applied {
         Some(applied) => applied.outcome.observe(now),
         None => Observed { taken_at: now, ..Observed::default() },
     };
     let assume = async |engine: &Engine, _: &Desired| observe_at(engine.clock.now());
-    let mut preview = preview_with(context, frontend, Some(record.clone()), assume).await?;
+    let mut preview = preview_with(context, notifier, Some(record.clone()), assume).await?;
 
     // Other machine images in the lock file need new machines.
     let before = applied.into_iter().flat_map(|applied| &applied.record.pins.images);

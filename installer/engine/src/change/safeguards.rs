@@ -22,6 +22,7 @@ use castrum_state::store::{Project, ProjectError};
 
 use crate::access::preview::Preview;
 use crate::access::state_copy::{stale_state, state_of_running_cluster};
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 use crate::text::{difference_sentence, violation_sentence};
 
@@ -264,9 +265,7 @@ pub(crate) fn refuse_without_keyring(project: &Project, observed: &Observed) -> 
 
 /// Warns if the cluster's keyring is missing, or if its state is missing or stale.
 pub fn warn_about_state(project: &Project, notifier: &dyn Notifier, preview: &Preview) -> Result<(), Error> {
-    let warn = |error: Error| {
-        notifier.note(&format!("warning: {}\nhint: {}\n", error.message, error.hints.join("; ")));
-    };
+    let warn = |Error { message, hints, .. }| notifier.show(&[PlanFinding::UnusableState { message, hints }]);
     match refuse_without_keyring(project, &preview.observed) {
         Err(error) if error.class == ErrorClass::Refused => warn(error),
         other => other?,

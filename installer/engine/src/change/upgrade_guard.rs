@@ -15,6 +15,7 @@ use super::intent::{Goal, Intent};
 use super::operation::Operation;
 use super::prepare::Plan;
 use crate::access::health::observe_api;
+use crate::finding::PlanFinding;
 
 pub(super) struct UpgradeGuard {
     previous_version: String,
@@ -36,9 +37,7 @@ impl UpgradeGuard {
             return None;
         }
 
-        frontend.note(&format!(
-            "note: if a health check fails, Castrum returns to {previous_version} by itself\n"
-        ));
+        frontend.show(&[PlanFinding::AutomaticRollback { version: previous_version.clone() }]);
         let api = observe_api(context, &preview.desired, &preview.observed, report.now).await;
         let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, report.now);
         Some(Self { previous_version, already_unhealthy: unhealthy(&health) })

@@ -87,6 +87,7 @@ pub use crate::change::report::{BaseRevision, PlanReport};
 pub use crate::change::revision::plan_against_revision;
 pub use crate::change::safeguards::warn_about_state;
 pub use crate::change::saved_plan::SavedPlan;
+pub use crate::finding::PlanFinding;
 pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
 pub use crate::software::registry::PushedImage;

@@ -30,7 +30,7 @@ pub struct Changes<'a> {
     /// What the clouds will bill for the new resources.
     pub billed: &'a [BilledItem],
     /// Consequences that no step shows: the terms that a run accepts, and the ports that it closes.
-    pub notes: &'a [String],
+    pub notes: Vec<String>,
     pub disruption: Disruption<'a>,
     pub software: &'a SoftwarePlan,
 }

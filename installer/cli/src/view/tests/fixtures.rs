@@ -34,7 +34,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         changes_administrators: false,
         changes_watch_policy: false,
         billed: &[],
-        notes: &[],
+        findings: &[],
         disruption: Box::leak(Box::default()),
         volume_moves: &[],
         data_loss: Box::leak(Box::default()),

@@ -13,13 +13,13 @@ use castrum_state::keyring::KeyringFile;
 use crate::access::context::ClusterAccess as _;
 use crate::access::deadline::within;
 use crate::access::preview::Preview;
-use crate::backup::epoch::former_cluster_warning;
+use crate::backup::epoch::is_new_cluster;
 use crate::backup::recovery::{check_bucket, store_recovery_files};
 use crate::backup::section::{SECTION, section_values};
-use crate::backup::store::default_storage;
-use crate::change::frontend::Frontend;
+use crate::backup::store::{default_storage, default_store};
 use crate::change::intent::Goal;
 use crate::change::prepare::Plan;
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// How long a run waits for a bucket that it needs, and for one that it can do without.
@@ -63,18 +63,17 @@ pub async fn check_bucket_access(context: &Context) -> Result<(), Error> {
 }
 
 /// Tests the bucket. Only warns about a bucket that has worked before, so that its outage blocks no repair.
-pub(crate) async fn check(plan: &Plan<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
-    let Some(settings) = &plan.context.blueprint.backup else { return Ok(()) };
-    let is_dry_run = frontend.is_dry_run();
+pub(crate) async fn check(plan: &Plan<'_>, is_dry_run: bool) -> Result<Option<PlanFinding>, Error> {
+    let Some(settings) = &plan.context.blueprint.backup else { return Ok(None) };
     // Such a run has read its store already, and has not fetched a missing keyring.
     if is_dry_run && plan.intent.goal == Goal::Restore {
-        return Ok(());
+        return Ok(None);
     }
 
     let must_work = is_required(plan)?;
     let limit = if must_work { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
     let Err(error) = within(limit, check_bucket(plan.context, is_dry_run)).await else {
-        return Ok(());
+        return Ok(None);
     };
 
     let bucket = &settings.to;
@@ -84,15 +83,23 @@ pub(crate) async fn check(plan: &Plan<'_>, frontend: &dyn Frontend) -> Result<()
         return Err(Error { class: ErrorClass::Preflight, ..error }
             .hint("correct the `backup` section, or run the command again when the bucket works"));
     }
-    frontend.note(&format!("warning: backups cannot be stored in `{bucket}`: {}\n", error.summary()));
-    Ok(())
+    Ok(Some(PlanFinding::UnusableBucket { bucket: bucket.clone(), cause: error.summary() }))
 }
 
-/// Stays silent if the store cannot be read, which [`check`] reports.
-pub(crate) async fn warn_of_former_cluster(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
-    if let Ok(warning) = within(REQUIRED_TIMEOUT, former_cluster_warning(context, preview)).await {
-        notifier.note(&warning);
+/// `None` unless the plan creates an empty cluster in the place of one that has backups. Ignores a store that cannot be
+/// read, which [`check`] reports.
+pub(crate) async fn former_cluster(context: &Context, preview: &Preview) -> Option<PlanFinding> {
+    if !context.environment().has_machines() || !is_new_cluster(preview) {
+        return None;
     }
+
+    let list = async {
+        let store = default_store(context).await?.store;
+        Ok::<_, Error>((store.list().await?, store.location().to_owned()))
+    };
+    let (listing, store) = within(REQUIRED_TIMEOUT, list).await.ok()?;
+    let last = listing.backups.iter().rfind(|backup| backup.component().is_some())?;
+    Some(PlanFinding::FormerCluster { store, last_backup: last.name.clone() })
 }
 
 /// Stores the keyring if the run gives the masters a new bucket or lets them encrypt with a new key. Without the keyring,

@@ -22,17 +22,17 @@ use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::access::volumes::{inspect_volumes, lost_among};
-use crate::backup::choice::{choose_newest, defect_warning, recent_namesake, skipped_warning};
+use crate::backup::choice::{choose_newest, defect, recent_namesake, skipped_claim};
 use crate::backup::preconditions::{backs_up_volumes, has_controller};
 use crate::backup::store::{default_storage, default_store};
 use crate::change::report::PlanReport;
 use crate::change::volume_moves::placement_query;
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// How long a plan waits for the list of backups, and for the search for lost claims.
 const TIMEOUT: Duration = Duration::from_secs(45);
 const SKIP_HINT: &str = "to delete the data without a backup, pass `--skip-backup`";
-const REGISTRATION_HINT: &str = "its kubelet registers within five minutes; then run the command again";
 
 /// A claim that has or had data.
 struct ObservedClaim {
@@ -77,14 +77,16 @@ pub(crate) async fn plan_claims(
         let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
         let loses_data = plan.names(&Data::Claim(claim.name.clone()));
         if let Some(node) = unregistered_holder(context, preview, found).await? {
-            let text =
-                format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
             if !loses_data {
-                notifier.note(&format!("warning: {text}\nhint: {REGISTRATION_HINT}\n"));
+                notifier.show(&[PlanFinding::UnregisteredNode { claim: claim.name.clone(), node }]);
                 continue;
             }
             if !plan.skips_backup && !claim.is_skipped() {
-                return Err(Error::refused(text).hint(REGISTRATION_HINT).hint(SKIP_HINT));
+                let text =
+                    format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
+                return Err(Error::refused(text)
+                    .hint("its kubelet registers within five minutes; then run the command again")
+                    .hint(SKIP_HINT));
             }
         }
 
@@ -227,7 +229,7 @@ pub(crate) fn choose_stored(
     plans: &mut [ClaimPlan],
 ) -> Result<(), Error> {
     for planned in plans.iter().filter(|planned| gets_empty_volume(planned)) {
-        notifier.note(&skipped_warning(listing, &planned.subject()));
+        notifier.show(skipped_claim(listing, &planned.subject()).as_slice());
     }
 
     // An unreadable record of one claim must not keep the others from being restored.
@@ -240,7 +242,7 @@ pub(crate) fn choose_stored(
     }
 
     let choice = choose_newest(listing, &subjects)?;
-    notifier.note(&choice.notes.concat());
+    notifier.show(&choice.findings);
     for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
         let subject = planned.subject();
         let mut chosen = choice.backups.iter().find(|backup| backup.subject() == subject);
@@ -251,7 +253,7 @@ pub(crate) fn choose_stored(
             && restore.supersedes(chosen)
         {
             chosen = listing.backups.iter().find(|backup| restore.is_from(backup));
-            notifier.note(&chosen.map_or_default(defect_warning));
+            notifier.show(chosen.and_then(defect).as_slice());
             let cause = format!(
                 "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
                  choose with `castrum backup restore NAME`",

@@ -15,6 +15,7 @@ use crate::change::prepare::{Plan, prepare};
 use crate::change::report::PlanReport;
 use crate::change::safeguards::warn_about_state;
 use crate::change::start_over::StartOver;
+use crate::finding::PlanFinding;
 use crate::offline_bundle::OfflineBundle;
 
 /// Computes what [`apply`] would do. An unsafe plan is returned too, so that it can be shown:
@@ -38,9 +39,7 @@ pub async fn plan(
     warn_about_state(&context.project, frontend, &preview)?;
     if record.is_none() && context.environment().has_machines() {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
-            frontend.note(&format!(
-                "note: site `{site}` was not contacted, because the cluster does not exist yet; `castrum preflight` checks it\n"
-            ));
+            frontend.show(&[PlanFinding::SiteNotContacted(site.clone())]);
         }
     }
     let mut preflight = preview.cloud_preflight(frontend).await;

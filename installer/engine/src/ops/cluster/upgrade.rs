@@ -36,6 +36,7 @@ use crate::change::operation::Operation;
 use crate::change::prepare::replace_machines;
 use crate::change::report::PlanReport;
 use crate::change::safeguards::{accept_image_settings, refuse_forbidden};
+use crate::finding::version_findings;
 use crate::notifier::fetch_events;
 use crate::offline_bundle::OfflineBundle;
 use crate::software::Software;
@@ -133,8 +134,8 @@ pub async fn check_upgrade(
     let record = context.existing_record()?;
     let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&record, &next);
-    frontend.note(&context.platform().version_notes(&next, ClusterAge::Existing));
-    review_minor_upgrade(context, frontend, &next.pins).await?;
+    frontend.show(&version_findings(context.platform().version_notes(&next, ClusterAge::Existing)));
+    frontend.show(&review_minor_upgrade(context, &next.pins).await?);
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
     let mut plan = PlanReport {
@@ -178,7 +179,7 @@ pub async fn upgrade(
         if is_fully_rolled_out(context.platform(), &record)
             && plan_software(context, frontend, &record).await?.is_empty()
         {
-            frontend.note(&context.platform().version_notes(&record, ClusterAge::Existing));
+            frontend.show(&version_findings(context.platform().version_notes(&record, ClusterAge::Existing)));
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");

@@ -30,7 +30,8 @@ use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
 use crate::access::refusals::find_refusals;
 use crate::backup::health::BackupHealth;
-use crate::backup::preconditions::rebuild_warning;
+use crate::backup::preconditions::unfinished_rebuild;
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// A cluster as observed once.
@@ -70,9 +71,14 @@ impl Inspection {
         };
     }
 
-    /// Lines that warn of an unfinished rebuild, a wrong clock, impaired paths or refused objects. Call it after [`Self::observe_refusals`].
+    /// The finding that a plan would have too.
+    pub fn unfinished_rebuild(&self) -> Option<PlanFinding> {
+        unfinished_rebuild(&self.record)
+    }
+
+    /// Lines that warn of a wrong clock, impaired paths or refused objects. Call it after [`Self::observe_refusals`].
     pub fn warnings(&self) -> String {
-        let mut text = rebuild_warning(&self.record);
+        let mut text = String::new();
         // A smaller skew may be the delay of a heartbeat.
         let skews = check_clock_skew(&self.preview.observed, false);
         if let Some(skew) = skews.iter().find(|skew| skew.severity == Severity::Error) {

@@ -21,7 +21,7 @@ use itertools::Itertools;
 use super::handover::Handover;
 use super::survivor::Recovery;
 use crate::access::preview::{Preview, preview_with};
-use crate::backup::choice::defect_warning;
+use crate::backup::choice::defect;
 use crate::backup::ops::list::find_by_name;
 use crate::backup::store::own_keys;
 use crate::change::checked_plan;
@@ -41,7 +41,7 @@ pub(super) async fn choose_named(
         return Err(Error::usage(format!("several of the backups are of {target}"))
             .hint("pass at most one backup per component or claim"));
     }
-    frontend.note(&backups.iter().map(defect_warning).join(""));
+    frontend.show(&backups.iter().filter_map(defect).collect_vec());
     Ok(backups)
 }
 

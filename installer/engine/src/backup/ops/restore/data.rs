@@ -33,7 +33,7 @@ pub(super) async fn newest_of_claim(
     claim: &ClaimName,
 ) -> Result<Vec<Backup>, Error> {
     let choice = choose_by_name(&store.list().await?, slice::from_ref(claim))?;
-    frontend.note(&choice.notes.concat());
+    frontend.show(&choice.findings);
     if choice.backups.is_empty() {
         return Err(no_backup(store, &format!("the claim {claim}")));
     }
@@ -66,7 +66,7 @@ pub(super) async fn newest_of_release(
     }
 
     let choice = choose_by_name(&listing, &claims.iter().cloned().collect_vec())?;
-    frontend.note(&choice.notes.concat());
+    frontend.show(&choice.findings);
     if choice.backups.is_empty() {
         return Err(no_backup(runner.store(), &format!("the release `{name}`")));
     }

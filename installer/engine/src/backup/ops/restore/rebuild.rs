@@ -189,7 +189,7 @@ fn choose(
     subject: BackupSubject,
 ) -> Result<Option<Backup>, Error> {
     let mut choice = choose_newest(listing, &[subject])?;
-    operation.frontend.note(&choice.notes.concat());
+    operation.frontend.show(&choice.findings);
     Ok(choice.backups.pop())
 }
 

@@ -1,0 +1,298 @@
+//! The words of each [`PlanFinding`], and whether it is shown at once or in the plan.
+
+use std::collections::BTreeSet;
+
+use castrum_config::stack::KubernetesStack;
+use castrum_engine::ops::PlanFinding;
+use castrum_engine::text::{backup_flaw, backup_summary, difference_sentence};
+use castrum_model::backup::Backup;
+use castrum_model::wireguard::PORT;
+use castrum_planner::firewall::RevokedAccess;
+use castrum_planner::wireguard::TunnelChange;
+use castrum_project::version_notes::VersionNote;
+use castrum_state::text::clean;
+use itertools::Itertools as _;
+
+use Wording::{AtOnce, InPlan};
+
+/// The things that a removed administrator keeps after a rotation, each with the next step.
+const NOT_ROTATED: [&str; 7] = [
+    "the backups taken so far or during this run, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
+    "the credentials of providers, buckets and registries, and logins on `ssh` hosts; revoke them where they were issued",
+    "the secrets that the blueprint reads with `env:` or `file:`, and the keys of SOPS files; replace them",
+    "the nodes' own keys and SSH host keys, which they could copy as root, and join tokens for up to four hours; if in doubt, run `castrum node replace`",
+    "the content of Secrets, including the keys of HTTPS certificates; replace the values that matter",
+    "anything that they created in the cluster or on a node, such as a role binding or a privileged pod; review the audit log",
+    "their access until the rotation has ended, in which they could read the new keys on a master; block their addresses first",
+];
+
+enum Wording {
+    /// Lines without the last line break. They precede the plan, and any error that prevents it.
+    AtOnce(String),
+    /// Consequences of the run, which belong to the plan's text and JSON.
+    InPlan(Vec<String>),
+}
+
+/// Whole lines for those of `findings` that are shown as soon as they are found.
+pub fn finding_lines(findings: &[PlanFinding]) -> String {
+    let lines = findings.iter().filter_map(|finding| match wording(finding) {
+        AtOnce(text) => Some(text + "\n"),
+        InPlan(_) => None,
+    });
+    lines.collect()
+}
+
+/// The notes for those of `findings` that are shown in the plan.
+pub fn plan_notes(findings: &[PlanFinding]) -> Vec<String> {
+    let notes = findings.iter().flat_map(|finding| match wording(finding) {
+        AtOnce(_) => Vec::new(),
+        InPlan(notes) => notes,
+    });
+    notes.collect()
+}
+
+pub fn version_lines(notes: impl IntoIterator<Item = VersionNote>) -> String {
+    notes.into_iter().map(|note| version_text(&note) + "\n").collect()
+}
+
+fn wording(finding: &PlanFinding) -> Wording {
+    let warning = |text: &str| AtOnce(format!("warning: {text}"));
+    let hinted = |text: &str, hint: &str| AtOnce(format!("warning: {text}\nhint: {hint}"));
+    let note = |text: &str| AtOnce(format!("note: {text}"));
+    let in_plan = |text: &str| InPlan(vec![text.to_owned()]);
+
+    match finding {
+        PlanFinding::Version(version) => AtOnce(version_text(version)),
+        PlanFinding::OtherPins(path) => hinted(
+            &format!(
+                "`{}` pins other versions than the last `apply` used, and this plan follows it",
+                path.display()
+            ),
+            "unless you reverted the file on purpose, pull its newest version first",
+        ),
+        PlanFinding::OtherKeyringKey => hinted(
+            "the lock file has another `keyring_key`, so Castrum would trust another keyring",
+            "merge this only if an administrator's `apply` or `keys reseal` wrote that line",
+        ),
+        PlanFinding::UnusableState { message, hints } => hinted(message, &hints.join("; ")),
+        PlanFinding::RemovedApi { sentence } => warning(&clean(sentence)),
+        PlanFinding::RemovedApisUnchecked { master, cause } => {
+            warning(&format!("{master} was not checked for the use of removed APIs: {}", clean(cause)))
+        }
+        PlanFinding::AutomaticRollback { version } => {
+            note(&format!("if a health check fails, Castrum returns to {version} by itself"))
+        }
+        PlanFinding::IrreversibleChange { component, difference } => {
+            warning(&format!("irreversible change to `{component}`: {}", difference_sentence(difference)))
+        }
+
+        PlanFinding::SingleMaster => {
+            warning("a cluster with 1 master does not survive its loss; keep backups, or use 3 masters")
+        }
+        PlanFinding::ProviderWarning { message, hint } => {
+            hinted(message, hint.as_deref().unwrap_or_default())
+        }
+        PlanFinding::SiteNotContacted(site) => note(&format!(
+            "site `{site}` was not contacted, because the cluster does not exist yet; `castrum preflight` checks it"
+        )),
+        PlanFinding::BillingUnknown { site, cause } => {
+            warning(&format!("the plan lacks the billed items of site `{site}`: {cause}"))
+        }
+        PlanFinding::UnusableBastion { site, message, hint } => {
+            hinted(&format!("site `{site}`: {}", clean(message)), &clean(hint.as_deref().unwrap_or_default()))
+        }
+        PlanFinding::NoMasterAnswers(site) => warning(&format!(
+            "no master answers; check that `sites.{site}.settings.admin` has the address from which you connect, \
+             and run `castrum apply` after changing it"
+        )),
+        PlanFinding::UnidentifiedHost { host, node, missing, cause } => warning(&format!(
+            "Castrum could not log in to `{host}`, so it cannot tell whether that host is {} at a new address, and \
+             plans it as the new node {node}\n  caused by: {}\n  hint: fix the login, then run `castrum plan` again",
+            missing.join(" or "),
+            clean(cause)
+        )),
+        PlanFinding::MovedHost { node, from, to } => note(&format!(
+            "the address of {node} has changed from {from} to {to}; the node is drained and reinstalled under the \
+             same name, which deletes its data under `/var/lib/castrum`"
+        )),
+
+        PlanFinding::RefusedObject { sentence } => warning(sentence),
+        PlanFinding::RefusedWorkloads { sentence } => {
+            warning(&format!("existing workloads could not replace their pods: {sentence}"))
+        }
+        PlanFinding::WorkloadsUnchecked { cause } => {
+            warning(&format!("existing workloads were not checked against the security settings: {cause}"))
+        }
+
+        PlanFinding::NewTerms(https) => {
+            in_plan(&format!("with `https`, {} accepts {}", https.email, https.terms()))
+        }
+        PlanFinding::WatchOnMastersEnabled => in_plan(
+            "with `watch.onMasters`, every administrator of the cluster, and root on a master, then holds the keyring and the \
+             providers' credentials",
+        ),
+        PlanFinding::WatchOnMastersDisabled => in_plan(
+            "the masters have known the keyring and the credentials of `watch.onMasters`; revoke those, and run \
+             `castrum keys reseal` and `castrum keys rotate`",
+        ),
+        PlanFinding::ClosedPorts { sentence } => in_plan(sentence),
+        PlanFinding::RevokedAccess(RevokedAccess::Everyone) => in_plan(&format!(
+            "the API ({}/tcp) was open to everyone, and now closes to all but `admin`",
+            KubernetesStack::API_PORT
+        )),
+        PlanFinding::RevokedAccess(RevokedAccess::Ranges { site, ranges }) => in_plan(&format!(
+            "in site `{site}`, the API, the node agent and the admin router close to {}, which `admin` no longer covers",
+            ranges.iter().join(", ")
+        )),
+        PlanFinding::Tunnel(TunnelChange::CarriesAllTraffic) => in_plan(&format!(
+            "once WireGuard ({PORT}/udp) works on every node, all traffic between nodes moves into it, which cannot be \
+             undone; that traffic stalls for a few seconds, and open connections through node ports are reset; nodes keep \
+             their addresses, and no pod restarts"
+        )),
+        PlanFinding::Tunnel(TunnelChange::OpensToOtherSites) => in_plan(&format!(
+            "for the nodes of other sites, the masters open {PORT}/udp, 6457/tcp and 7443/tcp to every address; each port \
+             needs a key of this cluster"
+        )),
+        PlanFinding::FirstAdministrators => in_plan(
+            "the key file or passphrase will no longer open the keyring, and you must commit the lock file; if \
+             a person who is not listed had one, run `castrum keys rotate` afterwards",
+        ),
+        PlanFinding::RemovedAdministrators { names, kept_passwords } => {
+            InPlan(rotation_notes(names, kept_passwords))
+        }
+
+        PlanFinding::UnfinishedRebuild => hinted(
+            "the rebuild of the cluster has not ended, so data may be missing",
+            "run `castrum backup restore --all` again",
+        ),
+        PlanFinding::FormerCluster { store, last_backup } => hinted(
+            &format!(
+                "this creates an EMPTY cluster, although `{store}` has the backups of a former one, up to {last_backup}"
+            ),
+            "to get that cluster back, run `castrum backup restore --all` instead",
+        ),
+        PlanFinding::UnusableBucket { bucket, cause } => {
+            warning(&format!("backups cannot be stored in `{bucket}`: {cause}"))
+        }
+        PlanFinding::UnregisteredNode { claim, node } => hinted(
+            &format!("{claim} cannot be backed up or restored while {node} has no Node object"),
+            "its kubelet registers within five minutes; then run the command again",
+        ),
+        PlanFinding::SkippedClaim { backup, now } => hinted(
+            &format!(
+                "{} is annotated `skip` and gets an empty volume, although it has the backup {}",
+                backup.subject(),
+                backup_summary(backup, *now)
+            ),
+            &format!("`castrum backup restore {}` restores that data", backup.name),
+        ),
+        PlanFinding::PassedOverBackups { subject, newer } => warning(&format!(
+            "these newer backups of {subject} are restored only by name: {}",
+            newer.iter().map(passed_over_text).join(", ")
+        )),
+        PlanFinding::NamesakeClaim { subject, last_backup } => {
+            note(&format!("another claim has had the name {subject}; its last backup is {last_backup}"))
+        }
+        PlanFinding::FailedBackup { name, cause } => {
+            warning(&format!("`{name}` has failed its test: {}", clean(cause)))
+        }
+        PlanFinding::LiveBackup { name, cause } => {
+            warning(&format!("`{name}` is a `live` copy, whose files may not fit together: {}", clean(cause)))
+        }
+    }
+}
+
+fn version_text(note: &VersionNote) -> String {
+    match note {
+        VersionNote::EndOfLife { stack, minor, date, target, can_start_there } => {
+            let goal = if *can_start_there { "start with a maintained version" } else { "upgrade" };
+            format!(
+                "warning: {stack} {minor} reached its end of life on {date}; to {goal}, set `stack.version` to \"{target}\""
+            )
+        }
+        VersionNote::Untested { stack, version, tested } => {
+            format!(
+                "note: {stack} {version} is newer than {tested}, the newest version that Castrum was tested with"
+            )
+        }
+        VersionNote::Uncommitted { stack, version, emulated } => format!(
+            "note: until you commit the upgrade, {stack} {version} emulates {emulated}, and only the control plane runs it\n\
+             hint: `castrum apply --commit` completes the upgrade, and `castrum rollback` undoes it"
+        ),
+        VersionNote::PendingUpgrade { project, from, to } => {
+            format!("note: the next `castrum upgrade` takes {project} from {from} towards {to}")
+        }
+        VersionNote::OtherRelease { component, pinned, named } => format!(
+            "note: `{component}` is pinned from release `{pinned}`, but the blueprint names `{named}`; \
+             run `castrum upgrade` to switch"
+        ),
+    }
+}
+
+fn rotation_notes(removed: &str, kept_passwords: &BTreeSet<String>) -> Vec<String> {
+    let mut notes = vec![
+        format!(
+            "removing the key of {removed} rotates the keyring's key, the CAs, and the keys for SSH, manifests, joining, \
+             tokens, Secrets, new backups and new generated passwords; afterwards, commit the lock file and \
+             issue all kubeconfigs again"
+        ),
+        "the rotation restarts the platform on each node three times, including the ingress and DNS, so apps \
+         can fail requests for a few seconds each time"
+            .to_owned(),
+    ];
+    if !kept_passwords.is_empty() {
+        notes.push(format!(
+            "not rotated: the generated passwords {}; after this run, give each another name with `generated:NAME`",
+            kept_passwords.iter().join(", ")
+        ));
+    }
+    notes.extend(NOT_ROTATED.map(|kept| format!("not rotated: {kept}")));
+    notes
+}
+
+fn passed_over_text(backup: &Backup) -> String {
+    let reason = backup_flaw(backup)
+        .unwrap_or("another claim of its pod has no good backup of that time, or its date is wrong");
+    format!("{} ({reason})", backup.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_config::stack::Stack;
+    use castrum_config::stacks;
+    use castrum_project::version_notes::{ClusterAge, support_notes};
+
+    use super::*;
+
+    #[test]
+    fn finding_is_shown_either_at_once_or_in_the_plan() {
+        let findings = [PlanFinding::RevokedAccess(RevokedAccess::Everyone), PlanFinding::UnfinishedRebuild];
+
+        assert_eq!(
+            finding_lines(&findings),
+            "warning: the rebuild of the cluster has not ended, so data may be missing\n\
+             hint: run `castrum backup restore --all` again\n"
+        );
+        assert_eq!(
+            plan_notes(&findings),
+            ["the API (6443/tcp) was open to everyone, and now closes to all but `admin`"]
+        );
+    }
+
+    #[test]
+    fn version_notes_follow_the_date_and_the_tested_version() {
+        let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
+        let lines = |version, age, day: &str| {
+            version_lines(support_notes(&stack, version, age, format!("{day}T12:00Z").parse().unwrap()))
+        };
+        let notes = |version, day| lines(version, ClusterAge::Existing, day);
+        assert_eq!(notes("1.34.3", "2026-10-27"), "");
+        assert!(notes("1.34.3", "2026-10-28").ends_with("set `stack.version` to \"1.35\"\n"));
+        assert_eq!(notes("1.37.9", "2026-10-28"), "");
+        assert!(notes("1.38", "2026-10-28").starts_with("note: kubernetes 1.38 is newer than 1.37"));
+        assert!(!notes("1.99.0", "2040-01-01").contains("end of life"));
+
+        let first = lines("1.34.3", ClusterAge::New, "2026-10-28");
+        assert!(first.ends_with("maintained version, set `stack.version` to \"1.37\"\n"), "{first}");
+    }
+}
