@@ -14,6 +14,7 @@
 //! ```
 
 pub mod bucket;
+pub mod choice;
 mod error;
 mod http;
 mod keys;

@@ -1,12 +1,11 @@
-//! The backups in a store, and the choice of those to restore.
+//! The backups in a store.
 
 use std::collections::BTreeMap;
 
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
-use castrum_model::names::Timestamp;
 
 use crate::error::KEY_MISSING;
-use crate::{Error, Result, is_future, names, now};
+use crate::{Error, Result, names};
 
 /// How many revisions a healthy member may be behind another.
 const MAX_REVISION_LAG: u64 = 100;
@@ -40,10 +39,6 @@ impl Unreadable {
         // A name has only whole seconds.
         names::parse(&self.name).is_none_or(|(_, time)| time.plus(1000) > backup.taken_at)
     }
-
-    fn error(&self) -> Error {
-        Error::NewestUnknown { name: self.name.clone(), cause: self.cause.clone() }
-    }
 }
 
 impl Listing {
@@ -57,21 +52,18 @@ impl Listing {
         self.unreadable.iter().any(|entry| entry.may_belong_to(subject))
     }
 
-    /// The backup of `subject` to restore: the newest that is fit for it, or else the newest of all. Never one that
-    /// was taken before a restore. Fails if an unreadable backup may be newer.
-    pub fn newest_of(&self, subject: &BackupSubject) -> Result<Option<&Backup>> {
-        let chosen = preferred(&self.of(subject), now());
+    /// Fails if an unreadable backup of `subject` may be newer than `chosen`.
+    pub(crate) fn refuse_newer_unreadable(
+        &self,
+        subject: &BackupSubject,
+        chosen: Option<&Backup>,
+    ) -> Result<()> {
         for entry in &self.unreadable {
             if entry.may_belong_to(subject) && chosen.is_none_or(|backup| entry.may_follow(backup)) {
-                return Err(entry.error());
+                return Err(Error::NewestUnknown { name: entry.name.clone(), cause: entry.cause.clone() });
             }
         }
-        Ok(chosen)
-    }
-
-    /// The result of [`Self::newest_of`], if that backup has a higher revision than `snapshot`.
-    pub fn ahead_of(&self, snapshot: &Backup) -> Result<Option<&Backup>> {
-        Ok(self.newest_of(&snapshot.subject())?.filter(|backup| revision(backup) > revision(snapshot)))
+        Ok(())
     }
 
     /// The later backups of the same subject, to which `chosen` was preferred. Callers name them to the user.
@@ -94,19 +86,6 @@ impl Listing {
         }
         groups
     }
-}
-
-/// The one to restore among the backups of a subject.
-pub(crate) fn preferred<'a>(backups: &[&'a Backup], now: Timestamp) -> Option<&'a Backup> {
-    backups.iter().copied().filter(|backup| is_regular(backup)).max_by_key(|backup| {
-        let is_checked = matches!(backup.verification, Verification::Restored { checked: true, .. });
-        (
-            is_good(backup) || is_checked,
-            !has_failed(backup),
-            !is_future(backup.taken_at, now),
-            backup.taken_at,
-        )
-    })
 }
 
 /// The consecutive snapshots of a component between which its revision has fallen.
@@ -137,61 +116,4 @@ pub(crate) fn is_good(backup: &Backup) -> bool {
     let is_fallback =
         backup.claim().is_some_and(|claim| matches!(claim.consistency, Consistency::Live { cause: Some(_) }));
     !is_fallback && !has_failed(backup)
-}
-
-#[cfg(test)]
-mod tests {
-    use castrum_model::backup::{BackupContent, ComponentSnapshot};
-    use castrum_model::names::Digest;
-
-    use super::*;
-    use crate::testing::{backup, day, failed, listing, live, restored};
-
-    #[test]
-    fn earlier_backup_is_ahead_of_a_snapshot_with_a_lower_revision() {
-        let snapshot = |taken_at, revision: u64| Backup {
-            content: BackupContent::Component(ComponentSnapshot {
-                component: "etcd".parse().unwrap(),
-                version: String::new(),
-                bytes: 0,
-                sha256: Digest::of(b""),
-                summary: [("revision".to_owned(), revision.into())].into(),
-            }),
-            ..backup("a/db", taken_at)
-        };
-        // The first backup is of a cluster that has since started over.
-        let stored = listing([snapshot(day(0), 900), snapshot(day(1), 50)]);
-
-        assert_eq!(stored.ahead_of(&snapshot(day(2), 49)).unwrap(), Some(&stored.backups[1]));
-        assert_eq!(stored.ahead_of(&snapshot(day(2), 50)).unwrap(), None);
-    }
-
-    #[test]
-    fn doubtful_backups_are_passed_over_and_named() {
-        let mut stored = listing([
-            backup("a/db", day(0)),
-            live(backup("a/db", day(1))),
-            failed(backup("a/db", day(2))),
-            Backup { reason: BackupReason::BeforeRestore, ..backup("a/db", day(3)) },
-            backup("a/db", day(99_000)),
-        ]);
-        let subject = stored.backups[0].subject();
-        assert_eq!(stored.newest_of(&subject).unwrap(), Some(&stored.backups[0]));
-        assert_eq!(stored.passed_over(&stored.backups[0]).len(), 3);
-
-        stored.backups[1] = restored(stored.backups[1].clone());
-        assert_eq!(stored.newest_of(&subject).unwrap(), Some(&stored.backups[1]));
-    }
-
-    #[test]
-    fn unreadable_backup_blocks_only_a_choice_that_it_may_change() {
-        let mut stored = listing([backup("a/db", day(1))]);
-        let subject = stored.backups[0].subject();
-
-        for (claim, number, expected) in [("a/db", 0, true), ("a/db", 2, false), ("a/web", 2, true)] {
-            stored.unreadable =
-                vec![Unreadable { name: backup(claim, day(number)).name, cause: String::new() }];
-            assert_eq!(stored.newest_of(&subject).is_ok(), expected);
-        }
-    }
 }

@@ -1,7 +1,6 @@
-//! Chooses the backups to restore, and names those that it passes over.
+//! Turns the store's choice of backups into findings, and refuses a name that may mean several claims or clusters.
 
-use std::collections::BTreeMap;
-
+use castrum_backup::choice::{Choice, Wanted, choose};
 use castrum_backup::{Listing, now};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
 use castrum_model::volumes::ClaimName;
@@ -9,48 +8,52 @@ use castrum_project::error::Error;
 use itertools::Itertools;
 
 use crate::finding::PlanFinding;
-use crate::text::{DAY_MILLIS, backup_flaw, backup_summary};
+use crate::text::{DAY_MILLIS, backup_summary};
 
-/// Only the user may give up more of a claim's history than this for a better backup.
-const MAX_SETBACK_MILLIS: u64 = 2 * DAY_MILLIS;
 /// How long a deleted claim or cluster may still be the one that its name means.
 const NAMESAKE_MILLIS: u64 = 30 * DAY_MILLIS;
 
-pub(crate) struct Choice {
-    /// At most one for each subject.
-    pub(crate) backups: Vec<Backup>,
-    pub(crate) findings: Vec<PlanFinding>,
-    /// The claims whose backup the user must name, each with a text that names the candidates.
-    pub(crate) undecided: BTreeMap<BackupSubject, String>,
+/// Chooses the newest good backup of each subject that has one. Fails if an unreadable entry may be newer, or if the user
+/// must name a backup.
+pub(crate) fn choose_newest(
+    listing: &Listing,
+    subjects: Vec<BackupSubject>,
+) -> Result<(Vec<Backup>, Vec<PlanFinding>), Error> {
+    let wanted = subjects.iter().cloned().map(Wanted::from).collect_vec();
+    let choices: Vec<_> = choose(listing, &wanted, now()).into_iter().collect::<Result<_, _>>()?;
+    let causes = choices.iter().copied().filter_map(describe_setback).collect_vec();
+    if !causes.is_empty() {
+        return Err(Error { causes, ..Error::refused("cannot choose the backup to restore") });
+    }
+
+    let backups = choices.iter().filter_map(|choice| choice.backup().cloned()).collect();
+    Ok((backups, choice_findings(listing, &subjects.into_iter().zip(choices).collect_vec())))
 }
 
-/// Chooses the newest good backup of each subject that has one. Fails if an unreadable entry may be newer.
-pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Result<Choice, Error> {
-    let mut newest: Vec<&Backup> = Vec::new();
-    for subject in subjects {
-        newest.extend(listing.newest_of(subject)?);
-    }
-    let mut backups: Vec<_> =
-        newest.iter().map(|backup| at_common_instant(listing, backup, &newest).clone()).collect();
-
+/// The backups that `choices` pass over, and the defects of those that they name.
+pub(crate) fn choice_findings(
+    listing: &Listing,
+    choices: &[(BackupSubject, Choice<'_>)],
+) -> Vec<PlanFinding> {
     let mut findings = Vec::new();
-    for subject in subjects {
-        let chosen = backups.iter().find(|backup| backup.subject() == *subject);
-        findings.extend(passed_over(listing, subject, chosen));
+    let mut named = Vec::new();
+    for (subject, choice) in choices {
+        findings.extend(passed_over(listing, subject, choice.best()));
         findings.extend(namesake(listing, subject));
+        if let Choice::Superseded { best, .. } = *choice {
+            named.extend(best);
+        }
+        named.extend(choice.backup());
     }
-
-    let undecided: BTreeMap<_, _> = backups
-        .iter()
-        .filter_map(|backup| Some((backup.subject(), describe_setback(listing, backup)?)))
-        .collect();
-    backups.retain(|backup| !undecided.contains_key(&backup.subject()));
-    findings.extend(backups.iter().filter_map(defect));
-    Ok(Choice { backups, findings, undecided })
+    findings.extend(named.into_iter().filter_map(defect));
+    findings
 }
 
-/// Like [`choose_newest`]. Fails if the user must name a backup, as when several claims have recently had one name.
-pub(crate) fn choose_by_name(listing: &Listing, claims: &[ClaimName]) -> Result<Choice, Error> {
+/// Like [`choose_newest`]. Also fails if several claims have recently had one name.
+pub(crate) fn choose_by_name(
+    listing: &Listing,
+    claims: &[ClaimName],
+) -> Result<(Vec<Backup>, Vec<PlanFinding>), Error> {
     for name in claims {
         refuse_recent_namesakes(listing, name)?;
     }
@@ -61,12 +64,7 @@ pub(crate) fn choose_by_name(listing: &Listing, claims: &[ClaimName]) -> Result<
             of_name.max_by_key(|backup| (backup.reason != BackupReason::BeforeRestore, backup.taken_at));
         last.map_or_else(|| BackupSubject::Claim { claim: name.clone(), uid: String::new() }, Backup::subject)
     };
-    let choice = choose_newest(listing, &claims.iter().map(subject).collect_vec())?;
-    if choice.undecided.is_empty() {
-        return Ok(choice);
-    }
-    let causes = choice.undecided.into_values().collect();
-    Err(Error { causes, ..Error::refused("cannot choose the backup to restore") })
+    choose_newest(listing, claims.iter().map(subject).collect())
 }
 
 fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Error> {
@@ -111,17 +109,11 @@ pub(crate) fn refuse_recent_reset(listing: &Listing, component: &BackupSubject) 
     Err(Error::refused(text).hint("choose with `--snapshot NAME`"))
 }
 
-/// `None` unless the claim has a backup that is much newer than `chosen`.
-fn describe_setback(listing: &Listing, chosen: &Backup) -> Option<String> {
-    chosen.claim()?;
-    let newest = listing.passed_over(chosen).into_iter().rfind(|other| other.taken_at <= now())?;
-    (newest.taken_at.since(chosen.taken_at) > MAX_SETBACK_MILLIS).then(|| {
-        format!(
-            "{} is safer, but much older than {}; choose with `castrum backup restore NAME`",
-            backup_summary(chosen, now()),
-            backup_summary(newest, now())
-        )
-    })
+/// `None` unless the user must choose.
+pub(crate) fn describe_setback(choice: Choice<'_>) -> Option<String> {
+    let Choice::Setback { best, newest } = choice else { return None };
+    let [best, newest] = [best, newest].map(|backup| backup_summary(backup, now()));
+    Some(format!("{best} is safer, but much older than {newest}; choose with `castrum backup restore NAME`"))
 }
 
 /// The newest backup of a claim that gets an empty volume because it is annotated `skip`.
@@ -149,18 +141,6 @@ fn claim_of(backup: &Backup) -> Option<&ClaimName> {
     backup.claim().map(|content| &content.claim)
 }
 
-/// The claims of a pod are cloned together. If one of them must go back to an older backup, so do the others.
-fn at_common_instant<'a>(listing: &'a Listing, backup: &'a Backup, newest: &[&Backup]) -> &'a Backup {
-    let Some(claim) = claim_of(backup) else { return backup };
-    let is_shared = |candidate: &&Backup| {
-        let mut simultaneous = newest.iter().filter(|other| other.taken_at == candidate.taken_at);
-        simultaneous.any(|other| claim_of(other).is_some_and(|name| name.namespace == claim.namespace))
-    };
-
-    let mut good = listing.of(&backup.subject()).into_iter().filter(|other| backup_flaw(other).is_none());
-    good.find(is_shared).unwrap_or(backup)
-}
-
 fn passed_over(listing: &Listing, subject: &BackupSubject, chosen: Option<&Backup>) -> Option<PlanFinding> {
     let is_newer = |other: &&Backup| chosen.is_none_or(|chosen| other.taken_at > chosen.taken_at);
     let newer = listing.of(subject).into_iter().rev().filter(is_newer).cloned().collect_vec();
@@ -179,6 +159,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::text::backup_flaw;
 
     fn backup(claim: &str, uid: &str, at: u64) -> Backup {
         let content = json!({
@@ -203,8 +184,8 @@ mod tests {
         let claims =
             claims.iter().map(|&name| ClaimName { namespace: "shop".to_owned(), name: name.to_owned() });
         let listing = Listing { backups, unreadable: Vec::new() };
-        let choice = choose_by_name(&listing, &claims.collect_vec()).unwrap();
-        (choice.backups.iter().map(|backup| &backup.name).join(" "), choice.findings)
+        let (chosen, findings) = choose_by_name(&listing, &claims.collect_vec()).unwrap();
+        (chosen.iter().map(|backup| &backup.name).join(" "), findings)
     }
 
     #[test]
@@ -273,11 +254,14 @@ mod tests {
     fn much_older_common_instant_is_not_chosen() {
         let backups =
             vec![backup("data", "a", 1), backup("wal", "b", 1), backup("data", "a", 3 * DAY_MILLIS)];
-        let subjects = [backups[0].subject(), backups[1].subject()];
+        let subjects = vec![backups[0].subject(), backups[1].subject()];
 
-        let choice = choose_newest(&Listing { backups, unreadable: Vec::new() }, &subjects).unwrap();
-        assert_eq!(choice.backups, [backup("wal", "b", 1)]);
-        assert!(choice.undecided[&subjects[0]].starts_with("data-1 "));
+        let refusal = choose_newest(&Listing { backups, unreadable: Vec::new() }, subjects).err().unwrap();
+        assert!(
+            matches!(&refusal.causes[..], [cause] if cause.starts_with("data-1 ")),
+            "{:?}",
+            refusal.causes
+        );
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use castrum_backup::recovery::{self, RecoveryFile};
 use castrum_backup::storage::{self, Storage};
-use castrum_backup::{Keys, Store, remote};
+use castrum_backup::{Keys, Listing, Store, remote};
 use castrum_model::backup::BackupSettings;
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_planner::record::ClusterRecord;
@@ -189,4 +189,10 @@ async fn stored_keys(
 /// The bucket of the `backup` section, or else the store beside the project's state.
 pub(crate) async fn default_store(context: &Context) -> Result<OpenStore, Error> {
     OpenStore::open(context, &BackupSource::default()).await
+}
+
+/// The backups in the default store, and its location.
+pub(crate) async fn list_default_store(context: &Context) -> Result<(Listing, String), Error> {
+    let store = default_store(context).await?.store;
+    Ok((store.list().await?, store.location().to_owned()))
 }

@@ -6,7 +6,8 @@ use castrum_model::backup::{Backup, BackupReason, BackupSubject, Retention, Veri
 use castrum_model::names::Timestamp;
 
 use super::counted;
-use crate::listing::{has_failed, is_good, preferred, resets};
+use crate::choice::preferred;
+use crate::listing::{has_failed, is_good, resets};
 use crate::{DAY_MILLIS, Listing, is_future, utc};
 
 /// How long the backup from before a restore or a change is kept at least.

@@ -16,7 +16,7 @@ use crate::access::preview::Preview;
 use crate::backup::epoch::is_new_cluster;
 use crate::backup::recovery::{check_bucket, store_recovery_files};
 use crate::backup::section::{SECTION, section_values};
-use crate::backup::store::{default_storage, default_store};
+use crate::backup::store::{default_storage, list_default_store};
 use crate::change::intent::Goal;
 use crate::change::prepare::Plan;
 use crate::finding::PlanFinding;
@@ -93,11 +93,7 @@ pub(crate) async fn former_cluster(context: &Context, preview: &Preview) -> Opti
         return None;
     }
 
-    let list = async {
-        let store = default_store(context).await?.store;
-        Ok::<_, Error>((store.list().await?, store.location().to_owned()))
-    };
-    let (listing, store) = within(REQUIRED_TIMEOUT, list).await.ok()?;
+    let (listing, store) = within(REQUIRED_TIMEOUT, list_default_store(context)).await.ok()?;
     let last = listing.backups.iter().rfind(|backup| backup.component().is_some())?;
     Some(PlanFinding::FormerCluster { store, last_backup: last.name.clone() })
 }

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castrum_backup::Listing;
+use castrum_backup::choice::{Choice, Wanted, choose};
 use castrum_backup::recovery::{self, RecoveryFile};
+use castrum_backup::{Listing, now};
+use castrum_model::backup::LastRestore;
 use castrum_model::names::{NodeName, ResourceKind};
 use castrum_model::resource::PowerState;
 use castrum_model::volumes::ClaimName;
@@ -22,9 +24,9 @@ use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::access::volumes::{inspect_volumes, lost_among};
-use crate::backup::choice::{choose_newest, defect, recent_namesake, skipped_claim};
+use crate::backup::choice::{choice_findings, describe_setback, recent_namesake, skipped_claim};
 use crate::backup::preconditions::{backs_up_volumes, has_controller};
-use crate::backup::store::{default_storage, default_store};
+use crate::backup::store::{default_storage, list_default_store};
 use crate::change::report::PlanReport;
 use crate::change::volume_moves::placement_query;
 use crate::finding::PlanFinding;
@@ -97,7 +99,7 @@ pub(crate) async fn plan_claims(
         }
     }
 
-    fall_back_to_stored(context, notifier, &mut plan.claims).await;
+    notifier.show(&fall_back_to_stored(context, &mut plan.claims).await);
     if plan.restores_claims() {
         mark_unschedulable(context, preview, sources, &mut plan.claims).await;
     }
@@ -203,70 +205,65 @@ fn gets_empty_volume(planned: &ClaimPlan) -> bool {
     planned.needs_restore && planned.backup == PlannedBackup::Exempt
 }
 
-async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plans: &mut [ClaimPlan]) {
+async fn fall_back_to_stored(context: &Context, plans: &mut [ClaimPlan]) -> Vec<PlanFinding> {
     if !plans.iter().any(|planned| needs_stored_backup(planned) || gets_empty_volume(planned)) {
-        return;
+        return Vec::new();
     }
 
-    let choose = async {
-        let store = default_store(context).await?.store;
-        let listing = store.list().await?;
-        choose_stored(notifier, &listing, store.location(), plans)
-    };
-    let chosen = within(TIMEOUT, choose).await;
-    if let Err(error) = chosen {
-        for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-            planned.backup = PlannedBackup::Unknown { cause: error.summary() };
+    match within(TIMEOUT, list_default_store(context)).await {
+        Ok((listing, store)) => choose_stored(&listing, &store, plans),
+        Err(error) => {
+            for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
+                planned.backup = PlannedBackup::Unknown { cause: error.summary() };
+            }
+            Vec::new()
         }
     }
 }
 
 /// Looks up the newest backup of each claim that cannot get a new one. `store` is the location of `listing`.
-pub(crate) fn choose_stored(
-    notifier: &dyn Notifier,
-    listing: &Listing,
-    store: &str,
-    plans: &mut [ClaimPlan],
-) -> Result<(), Error> {
-    for planned in plans.iter().filter(|planned| gets_empty_volume(planned)) {
-        notifier.show(skipped_claim(listing, &planned.subject()).as_slice());
-    }
+pub(crate) fn choose_stored(listing: &Listing, store: &str, plans: &mut [ClaimPlan]) -> Vec<PlanFinding> {
+    let skipped = plans.iter().filter(|planned| gets_empty_volume(planned));
+    let mut findings = skipped.filter_map(|planned| skipped_claim(listing, &planned.subject())).collect_vec();
 
-    // An unreadable record of one claim must not keep the others from being restored.
-    let mut subjects = Vec::new();
-    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-        match listing.newest_of(&planned.subject()) {
-            Ok(_) => subjects.push(planned.subject()),
+    let plans = plans.iter_mut().filter(|planned| needs_stored_backup(planned)).collect_vec();
+    let wanted = plans
+        .iter()
+        .map(|planned| Wanted { subject: planned.subject(), last_restore: planned.last_restore.as_ref() });
+    let results = choose(listing, &wanted.collect_vec(), now());
+
+    let mut choices = Vec::new();
+    for (planned, result) in plans.into_iter().zip(results) {
+        match result {
+            Ok(choice) => {
+                let subject = planned.subject();
+                let namesake =
+                    recent_namesake(listing, &subject).filter(|other| choice.backup() != Some(*other));
+                planned.namesake_backup = namesake.map(|other| other.name.clone());
+                planned.backup = planned_backup(choice, planned.last_restore.as_ref(), store);
+                choices.push((subject, choice));
+            }
             Err(error) => planned.backup = PlannedBackup::Unknown { cause: Error::from(error).summary() },
         }
     }
+    findings.extend(choice_findings(listing, &choices));
+    findings
+}
 
-    let choice = choose_newest(listing, &subjects)?;
-    notifier.show(&choice.findings);
-    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-        let subject = planned.subject();
-        let mut chosen = choice.backups.iter().find(|backup| backup.subject() == subject);
-        let mut fallback = PlannedBackup::Missing { store: store.to_owned() };
-        if let Some(cause) = choice.undecided.get(&subject) {
-            fallback = PlannedBackup::Unknown { cause: cause.clone() };
-        } else if let Some(restore) = &planned.last_restore
-            && restore.supersedes(chosen)
-        {
-            chosen = listing.backups.iter().find(|backup| restore.is_from(backup));
-            notifier.show(chosen.and_then(defect).as_slice());
-            let cause = format!(
-                "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
-                 choose with `castrum backup restore NAME`",
-                restore.backup
-            );
-            fallback = PlannedBackup::Unknown { cause };
-        }
-
-        planned.backup = chosen.map_or(fallback, PlannedBackup::stored);
-        let namesake = recent_namesake(listing, &subject).filter(|other| chosen != Some(*other));
-        planned.namesake_backup = namesake.map(|other| other.name.clone());
+fn planned_backup(choice: Choice<'_>, last_restore: Option<&LastRestore>, store: &str) -> PlannedBackup {
+    if let Some(backup) = choice.backup() {
+        return PlannedBackup::stored(backup);
     }
-    Ok(())
+    if let Some(cause) = describe_setback(choice) {
+        return PlannedBackup::Unknown { cause };
+    }
+    let Some(restore) = last_restore else { return PlannedBackup::Missing { store: store.to_owned() } };
+    let cause = format!(
+        "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
+         choose with `castrum backup restore NAME`",
+        restore.backup
+    );
+    PlannedBackup::Unknown { cause }
 }
 
 /// Checks taints and the other scheduling rules for the claims on `sources`. The run checks them again, so this may fail.

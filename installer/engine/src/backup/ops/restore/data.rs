@@ -32,12 +32,12 @@ pub(super) async fn newest_of_claim(
     store: &Store,
     claim: &ClaimName,
 ) -> Result<Vec<Backup>, Error> {
-    let choice = choose_by_name(&store.list().await?, slice::from_ref(claim))?;
-    frontend.show(&choice.findings);
-    if choice.backups.is_empty() {
+    let (backups, findings) = choose_by_name(&store.list().await?, slice::from_ref(claim))?;
+    frontend.show(&findings);
+    if backups.is_empty() {
         return Err(no_backup(store, &format!("the claim {claim}")));
     }
-    Ok(choice.backups)
+    Ok(backups)
 }
 
 /// The newest backups of the claims that the release has now, or else of those that their records attribute to it.
@@ -65,18 +65,18 @@ pub(super) async fn newest_of_release(
         return Err(Error::refused(text).hint("restore each claim with `--claim`"));
     }
 
-    let choice = choose_by_name(&listing, &claims.iter().cloned().collect_vec())?;
-    frontend.show(&choice.findings);
-    if choice.backups.is_empty() {
+    let (backups, findings) = choose_by_name(&listing, &claims.iter().cloned().collect_vec())?;
+    frontend.show(&findings);
+    if backups.is_empty() {
         return Err(no_backup(runner.store(), &format!("the release `{name}`")));
     }
 
     for claim in claims {
-        if choice.backups.iter().filter_map(Backup::claim).all(|stored| stored.claim != claim) {
+        if backups.iter().filter_map(Backup::claim).all(|stored| stored.claim != claim) {
             frontend.note(&format!("warning: {claim} has no backup, so it stays as it is\n"));
         }
     }
-    Ok(choice.backups)
+    Ok(backups)
 }
 
 /// Helm annotates the claims of a chart. Those of a `StatefulSet` have only its selector's labels.

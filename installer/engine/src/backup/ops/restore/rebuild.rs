@@ -188,9 +188,9 @@ fn choose(
     listing: &Listing,
     subject: BackupSubject,
 ) -> Result<Option<Backup>, Error> {
-    let mut choice = choose_newest(listing, &[subject])?;
-    operation.frontend.show(&choice.findings);
-    Ok(choice.backups.pop())
+    let (mut backups, findings) = choose_newest(listing, vec![subject])?;
+    operation.frontend.show(&findings);
+    Ok(backups.pop())
 }
 
 /// One line for the images and for each name of a claim. Only the restored etcd tells which claims exist.
@@ -377,7 +377,7 @@ impl Data<'_> {
                 plans.push(plan_claim(claim, true, Some("its volume is lost".to_owned())));
             }
         }
-        choose_stored(frontend, self.listing, self.runner.store().location(), &mut plans)?;
+        frontend.show(&choose_stored(self.listing, self.runner.store().location(), &mut plans));
         Ok(restore_reported(self.runner, frontend, &plans, &storage).await.err())
     }
 }
