@@ -261,7 +261,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     if context.stack.kubernetes().is_some() && index.helm.is_none() {
         return Err(not_covered("Helm"));
     }
-    if has_kustomization(context) && index.kustomize.is_none() {
+    if has_kustomization(&context.blueprint, &context.base_dir) && index.kustomize.is_none() {
         return Err(not_covered("the program that builds kustomizations"));
     }
 
@@ -279,12 +279,9 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     Ok(())
 }
 
-fn has_kustomization(context: &Context) -> bool {
-    context.blueprint.software.values().any(|release| {
-        matches!(
-            Location::of(&release.source, &context.blueprint, &context.base_dir),
-            Location::Kustomization(_)
-        )
+fn has_kustomization(blueprint: &Blueprint, base_dir: &Path) -> bool {
+    blueprint.software.values().any(|release| {
+        matches!(Location::of(&release.source, blueprint, base_dir), Location::Kustomization(_))
     })
 }
 

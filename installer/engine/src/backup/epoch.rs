@@ -8,6 +8,7 @@ use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::kubernetes::backups;
+use castrum_state::store::Project;
 
 use super::preconditions::{declares_controller, refuse_during_restore};
 use super::store::default_store;
@@ -40,9 +41,9 @@ pub(crate) fn is_new_cluster(preview: &Preview) -> bool {
 }
 
 /// Must precede raising the bucket's epoch, so that `apply` lifts the fence if the restore fails before it has begun.
-pub(crate) fn record_epoch(context: &Context, epoch: u64) -> Result<(), Error> {
-    if context.project.read_state()?.is_some_and(|record| !record.state.applied_components().is_empty()) {
-        context.project.update_state(|record| record.state.apply(StateChange::RaiseBackupEpoch(epoch)))?;
+pub(crate) fn record_epoch(project: &Project, epoch: u64) -> Result<(), Error> {
+    if project.read_state()?.is_some_and(|record| !record.state.applied_components().is_empty()) {
+        project.update_state(|record| record.state.apply(StateChange::RaiseBackupEpoch(epoch)))?;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_kube_api::backups::{BackupProblem, BackupStatus, ProblemKind, SubjectStatus};
 use castrum_model::names::Timestamp;
 use castrum_project::context::Context;
@@ -33,13 +34,13 @@ pub struct BackupHealth {
 impl BackupHealth {
     pub(crate) async fn observe(context: &Context) -> Self {
         match within(TIMEOUT, status(context)).await {
-            Ok(reported) => Self::new(declared_bucket(context), reported, castrum_backup::now()),
-            Err(error) => Self::unknown(context, error.summary()),
+            Ok(reported) => Self::new(declared_bucket(&context.blueprint), reported, castrum_backup::now()),
+            Err(error) => Self::unknown(&context.blueprint, error.summary()),
         }
     }
 
-    pub(crate) fn unknown(context: &Context, cause: String) -> Self {
-        Self { bucket: declared_bucket(context), unobserved: Some(cause), ..Self::default() }
+    pub(crate) fn unknown(blueprint: &Blueprint, cause: String) -> Self {
+        Self { bucket: declared_bucket(blueprint), unobserved: Some(cause), ..Self::default() }
     }
 
     fn new(declared: Option<String>, reported: Option<BackupStatus>, now: Timestamp) -> Self {
@@ -64,8 +65,8 @@ impl BackupHealth {
     }
 }
 
-fn declared_bucket(context: &Context) -> Option<String> {
-    context.blueprint.backup.as_ref().map(|settings| settings.to.clone())
+fn declared_bucket(blueprint: &Blueprint) -> Option<String> {
+    blueprint.backup.as_ref().map(|settings| settings.to.clone())
 }
 
 /// `None` if no controller has published a status.

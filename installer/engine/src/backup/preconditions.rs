@@ -1,6 +1,6 @@
 //! What a cluster can back up, and when it must not.
 
-use castrum_config::stack::KubernetesComponent;
+use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_model::names::ComponentName;
 use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
@@ -24,8 +24,8 @@ pub(crate) fn require_volume_backups(context: &Context) -> Result<(), Error> {
         .hint("use the Kubernetes stack, and do not disable its component `volume-backup`"))
 }
 
-pub(crate) fn components_with_backups(context: &Context) -> Vec<ComponentName> {
-    let components = context.stack.components.iter().filter(|(_, component)| component.backup.is_some());
+pub(crate) fn components_with_backups(stack: &Stack) -> Vec<ComponentName> {
+    let components = stack.components.iter().filter(|(_, component)| component.backup.is_some());
     components.map(|(name, _)| name.clone()).collect()
 }
 

@@ -7,6 +7,7 @@ use castrum_model::names::ClusterId;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_state::keyring::{BackupKeysFile, KeyringFile, Unlock, storage_of};
+use castrum_state::store::Project;
 
 use super::store::{BackupSource, default_storage, own_keys, path_in};
 use crate::access::context::ClusterAccess as _;
@@ -28,7 +29,7 @@ pub(crate) async fn check_bucket(context: &Context, is_dry_run: bool) -> Result<
     }
 
     let Some(cluster) = cluster else { return Ok(()) };
-    let keys = context.project.has_keyring()?.then(|| own_keys(context, &cluster)).transpose()?;
+    let keys = context.project.has_keyring()?.then(|| own_keys(&context.project, &cluster)).transpose()?;
     refuse_unknown_keys(&*bucket, &cluster, keys.as_ref()).await
 }
 
@@ -56,7 +57,7 @@ pub(crate) async fn store_recovery_files(
     let keyring = resealed.unwrap_or(&unchanged);
     let keys = Keys::parse(&keyring.open()?.seeds().backup_keys())?;
     let store = Store::new(storage, cluster, keys).fenced(record.state.backup_epoch());
-    write_keyring(context, notifier, &store, keyring, resealed.is_some()).await?;
+    write_keyring(&context.project, notifier, &store, keyring, resealed.is_some()).await?;
 
     // The bucket may be new, or may have been unreachable during a restore.
     if context.blueprint.backup.is_some() {
@@ -67,15 +68,15 @@ pub(crate) async fn store_recovery_files(
 
 /// Does nothing if `store` has the current keyring. Names the recovery key if it had none.
 pub(super) async fn write_recovery_files(
-    context: &Context,
+    project: &Project,
     notifier: &dyn Notifier,
     store: &Store,
 ) -> Result<(), Error> {
-    write_keyring(context, notifier, store, &context.project.keyring(store.cluster())?, false).await
+    write_keyring(project, notifier, store, &project.keyring(store.cluster())?, false).await
 }
 
 async fn write_keyring(
-    context: &Context,
+    project: &Project,
     notifier: &dyn Notifier,
     store: &Store,
     keyring: &KeyringFile,
@@ -85,7 +86,7 @@ async fn write_keyring(
     let cluster = store.cluster();
     store.check_epoch().await?;
 
-    let current = storage_of(&context.project)?.read()?;
+    let current = storage_of(project)?.read()?;
     let stored = recovery::read(storage, cluster, RecoveryFile::Keyring).await?;
     if stored.as_deref() == Some(current.as_slice()) {
         return Ok(());

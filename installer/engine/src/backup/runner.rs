@@ -90,7 +90,7 @@ impl<'a> BackupRunner<'a> {
         if self.open.foreign_keys.is_none() {
             return Ok(self.store().clone());
         }
-        own_store(self.context, &self.context.existing_record()?, Arc::clone(self.store().storage()))
+        own_store(&self.context.project, &self.context.existing_record()?, Arc::clone(self.store().storage()))
     }
 
     pub(crate) async fn create(&self, selection: Selection, reason: BackupReason) -> Result<Outcomes, Error> {
@@ -99,13 +99,15 @@ impl<'a> BackupRunner<'a> {
 
         // `None` stands for all claims and the images.
         let (components, claims) = match selection {
-            Selection::All if backs_up_volumes(context) => (components_with_backups(context), None),
-            Selection::All | Selection::Components => (components_with_backups(context), Some(Vec::new())),
+            Selection::All if backs_up_volumes(context) => (components_with_backups(&context.stack), None),
+            Selection::All | Selection::Components => {
+                (components_with_backups(&context.stack), Some(Vec::new()))
+            }
             Selection::Claims(claims) => (Vec::new(), Some(claims)),
             Selection::Named { components, claims } => (components, Some(claims)),
         };
         let masters = Snapshotter::observe(context, notifier).await?;
-        write_recovery_files(context, notifier, self.store()).await?;
+        write_recovery_files(&context.project, notifier, self.store()).await?;
 
         let mut outcomes = Outcomes::default();
         for component in &components {
@@ -149,7 +151,9 @@ impl<'a> BackupRunner<'a> {
         self.delegate(JobTask::Restore { items, save_first, from_cluster }, &mut outcomes).await;
 
         if !outcomes.backups.is_empty() {
-            let write = async { write_recovery_files(self.context, self.notifier, &self.own_store()?).await };
+            let write = async {
+                write_recovery_files(&self.context.project, self.notifier, &self.own_store()?).await
+            };
             if let Err(error) = write.await {
                 self.notifier.note(&format!("warning: the keyring was not stored: {}\n", error.summary()));
             }

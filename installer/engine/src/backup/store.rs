@@ -7,14 +7,15 @@ use std::time::Duration;
 use castrum_backup::recovery::{self, RecoveryFile};
 use castrum_backup::storage::{self, Storage};
 use castrum_backup::{Keys, Listing, Store, remote};
+use castrum_config::blueprint::Blueprint;
 use castrum_model::backup::BackupSettings;
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
-use castrum_provider::SecretRef;
+use castrum_provider::{SecretReader, SecretRef};
 use castrum_state::keyring::{BackupKeysFile, PersonalKeys, Unlock};
-use castrum_state::store::{Bucket, StateError};
+use castrum_state::store::{Bucket, Project, StateError};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
@@ -76,7 +77,7 @@ impl OpenStore {
 
         let record = context.existing_record()?;
         let store = if context.project.has_keyring()? {
-            own_store(context, &record, storage)?
+            own_store(&context.project, &record, storage)?
         } else {
             let pinned = context.project.keyring_pin().read()?;
             let keys =
@@ -89,30 +90,30 @@ impl OpenStore {
 
 /// This cluster's backups in `storage`. The keyring must exist.
 pub(crate) fn own_store(
-    context: &Context,
+    project: &Project,
     record: &ClusterRecord,
     storage: Arc<dyn Storage>,
 ) -> Result<Store, Error> {
     let cluster = &record.pins.cluster_id;
-    Ok(Store::new(storage, cluster.clone(), own_keys(context, cluster)?).fenced(record.state.backup_epoch()))
+    Ok(Store::new(storage, cluster.clone(), own_keys(project, cluster)?).fenced(record.state.backup_epoch()))
 }
 
-pub(crate) fn own_keys(context: &Context, cluster: &ClusterId) -> Result<Keys, Error> {
-    Ok(Keys::parse(&context.project.keyring(cluster)?.open()?.seeds().backup_keys())?)
+pub(crate) fn own_keys(project: &Project, cluster: &ClusterId) -> Result<Keys, Error> {
+    Ok(Keys::parse(&project.keyring(cluster)?.open()?.seeds().backup_keys())?)
 }
 
 /// Sends no request.
 pub(crate) fn default_storage(context: &Context) -> Result<Arc<dyn Storage>, Error> {
     if let Some(settings) = &context.blueprint.backup {
-        return bucket_storage(context, settings);
+        return bucket_storage(&context.secrets, settings);
     }
-    project_storage(context)
+    project_storage(&context.blueprint, &context.project)
 }
 
 /// The store beside the project's state.
-pub(crate) fn project_storage(context: &Context) -> Result<Arc<dyn Storage>, Error> {
-    let Some(state) = &context.blueprint.state else {
-        return Ok(storage::directory(&context.project.backup_dir()));
+pub(crate) fn project_storage(blueprint: &Blueprint, project: &Project) -> Result<Arc<dyn Storage>, Error> {
+    let Some(state) = &blueprint.state else {
+        return Ok(storage::directory(&project.backup_dir()));
     };
 
     Ok(Bucket::backup_storage(state).map_err(StateError::from)?)
@@ -123,10 +124,10 @@ pub(crate) fn path_in(storage: &dyn Storage, cluster: &ClusterId, file: Recovery
     format!("{}/{}", storage.location(), file.key(cluster)).into()
 }
 
-fn bucket_storage(context: &Context, settings: &BackupSettings) -> Result<Arc<dyn Storage>, Error> {
+fn bucket_storage(secrets: &SecretReader, settings: &BackupSettings) -> Result<Arc<dyn Storage>, Error> {
     let reference = SecretRef::try_from(settings.credentials.clone())
         .map_err(|error| Error::new(ErrorClass::InvalidBlueprint, error.to_string()))?;
-    let credential = context.secrets.read(&reference).map_err(|failure| {
+    let credential = secrets.read(&reference).map_err(|failure| {
         let message = format!("this machine has no credential for the backup bucket `{}`", settings.to);
         Error { class: ErrorClass::Preflight, ..Error::from(failure).context(message) }
     })?;

@@ -12,6 +12,7 @@ use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::software_validation::generated_names;
 use castrum_state::keyring::{AdministratorKey, Administrators, KeyringFile, PersonalKeys};
+use castrum_state::store::Project;
 
 use super::report::PlanReport;
 use crate::access::preview::Preview;
@@ -132,16 +133,17 @@ pub(crate) fn passwords_in_use(
 
 /// Compares the blueprint's administrators with the keyring's, and refuses a change that could lock all of them out.
 pub(crate) fn plan_change(
-    context: &Context,
+    blueprint: &Blueprint,
+    project: &Project,
     preview: &Preview,
 ) -> Result<Option<AdministratorChange>, Error> {
-    let declared = declared(&context.blueprint)?;
-    if !context.project.has_keyring()? {
+    let declared = declared(blueprint)?;
+    if !project.has_keyring()? {
         refuse_lockout(preview, &declared)?;
         return Ok(None);
     }
 
-    let keyring = context.project.keyring(&preview.desired.cluster)?;
+    let keyring = project.keyring(&preview.desired.cluster)?;
     let Some(change) = AdministratorChange::between(keyring.administrators()?, declared) else {
         return Ok(None);
     };
@@ -156,7 +158,7 @@ pub(crate) fn plan_change(
             )));
     }
     refuse_lockout(preview, &change.after)?;
-    change.refuse_unsafe_removal(&context.blueprint, preview.desired.keys.stage)?;
+    change.refuse_unsafe_removal(blueprint, preview.desired.keys.stage)?;
     Ok(Some(change))
 }
 

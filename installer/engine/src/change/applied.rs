@@ -6,6 +6,7 @@ use castrum_planner::record::{ClusterRecord, LastApply, Pins, SoftwarePins, Stat
 use castrum_project::applied_inputs::{AppliedInputs, CASTRUM_VERSION};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
+use castrum_project::platform::PlatformSpec;
 use castrum_state::store::Project;
 
 use super::infrastructure::{WATCH_SECTION, policy_values};
@@ -29,7 +30,7 @@ pub(super) fn begin_apply(
     values.entry(WATCH_SECTION.to_owned()).and_modify(|policy| *policy = policy_values(&context.blueprint));
     record.state.apply(StateChange::SetAppliedInfrastructure(values));
 
-    let platform = platform_digest(context, &record.pins);
+    let platform = platform_digest(context.platform(), &record.pins);
     let earlier = record.state.last_apply();
     let has_other_pins = context
         .project
@@ -59,11 +60,11 @@ pub(crate) fn update_last_apply(project: &Project, change: impl FnOnce(&mut Last
     Ok(project.update_state(|record| record.state.apply(StateChange::SetLastApply(last)))?)
 }
 
-fn platform_digest(context: &Context, pins: &Pins) -> Digest {
-    let mut blueprint = context.blueprint.clone();
+fn platform_digest(platform: PlatformSpec<'_>, pins: &Pins) -> Digest {
+    let mut blueprint = platform.blueprint.clone();
     blueprint.software.clear();
     blueprint.watch = WatchPolicy::default();
-    Digest::of_json(&(&pins.cluster_id, blueprint, &context.files))
+    Digest::of_json(&(&pins.cluster_id, blueprint, platform.files))
 }
 
 fn platform_pins(pins: &Pins) -> Pins {

@@ -30,8 +30,8 @@ pub(crate) fn run_fleet(
     let mut snapshots = BTreeMap::new();
     for restore in record.state.restores().values() {
         let stores = [
-            own_store(context, record, project_storage(context)?)?,
-            own_store(context, record, default_storage(context)?)?,
+            own_store(&context.project, record, project_storage(&context.blueprint, &context.project)?)?,
+            own_store(&context.project, record, default_storage(context)?)?,
         ];
         snapshots.insert(restore.snapshot.digest.clone(), (stores, restore.backup.clone()));
     }

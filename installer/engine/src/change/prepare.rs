@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::{firewall, watch};
 use castrum_model::names::SiteName;
 use castrum_planner::change::{Change, update_replacement_marks};
@@ -12,6 +13,7 @@ use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_planner::wireguard;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
+use castrum_project::platform::PlatformSpec;
 use castrum_project::stack_secrets::pin_secrets;
 use castrum_project::version_notes::ClusterAge;
 use castrum_reconcile::Engine;
@@ -75,7 +77,7 @@ pub(crate) async fn prepare<'a>(
     if let Some(record) = &record
         && intent.goal.requires_health()
     {
-        upgrade::refuse_first_release(context, &record.state)?;
+        upgrade::refuse_first_release(context.platform(), &record.state)?;
     }
 
     let mut software = None;
@@ -115,7 +117,7 @@ pub(crate) async fn prepare<'a>(
         notifier.show(&version_findings(context.platform().release_mismatches(&record.pins)));
     }
     if intent.goal.requires_health() {
-        notifier.show(&consequences(context, &preview, record.as_ref()));
+        notifier.show(&consequences(context.platform(), &preview, record.as_ref()));
     }
     if context.has_kubernetes_api() && preview.may_have_api() {
         notifier.show(&refused_objects(context, &preview, &report.changes).await);
@@ -140,7 +142,7 @@ fn plan_keys(
         return Ok(None);
     }
 
-    let change = administrators::plan_change(context, preview)?;
+    let change = administrators::plan_change(&context.blueprint, &context.project, preview)?;
     if is_rotation && change.is_some() {
         let text = "the blueprint has other administrators than the keyring, who would get the new keys";
         return Err(Error::refused(text)
@@ -158,20 +160,20 @@ fn plan_keys(
 
 /// The effects of an `apply` that no step shows. They need no cluster.
 pub(super) fn consequences(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     preview: &Preview,
     record: Option<&ClusterRecord>,
 ) -> Vec<PlanFinding> {
-    let mut findings = Vec::from_iter(new_terms(context, preview));
-    findings.extend(masters_access(context, &preview.desired));
-    findings.extend(newly_closed_ports(context, &preview.desired, record));
+    let mut findings = Vec::from_iter(new_terms(platform.blueprint, preview));
+    findings.extend(masters_access(platform, &preview.desired));
+    findings.extend(newly_closed_ports(platform, &preview.desired, record));
     findings.extend(wireguard::tunnel_changes(&preview.desired).into_iter().map(PlanFinding::Tunnel));
     findings
 }
 
 /// Names the CA's terms until an `apply` has accepted them.
-fn new_terms(context: &Context, preview: &Preview) -> Option<PlanFinding> {
-    let https = context.blueprint.https.as_ref()?;
+fn new_terms(blueprint: &Blueprint, preview: &Preview) -> Option<PlanFinding> {
+    let https = blueprint.https.as_ref()?;
     let applied = preview.desired.state.applied_components();
     let mut servers = applied.values().flatten().filter_map(|config| config.inputs.get("https.server"));
 
@@ -179,10 +181,10 @@ fn new_terms(context: &Context, preview: &Preview) -> Option<PlanFinding> {
     is_new.then(|| PlanFinding::NewTerms(https.clone()))
 }
 
-fn masters_access(context: &Context, desired: &Desired) -> Option<PlanFinding> {
+fn masters_access(platform: PlatformSpec<'_>, desired: &Desired) -> Option<PlanFinding> {
     let is_applied =
-        context.stack.kubernetes && desired.state.applied_components().contains_key(watch::COMPONENT);
-    match (context.blueprint.watch.on_masters.is_some(), is_applied) {
+        platform.stack.kubernetes && desired.state.applied_components().contains_key(watch::COMPONENT);
+    match (platform.blueprint.watch.on_masters.is_some(), is_applied) {
         (true, false) => Some(PlanFinding::WatchOnMastersEnabled),
         (false, true) => Some(PlanFinding::WatchOnMastersDisabled),
         _ => None,
@@ -191,18 +193,18 @@ fn masters_access(context: &Context, desired: &Desired) -> Option<PlanFinding> {
 
 /// Names the closed ports until an `apply` has added the firewall, and after that the sources that lose their access.
 fn newly_closed_ports(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     desired: &Desired,
     record: Option<&ClusterRecord>,
 ) -> Vec<PlanFinding> {
-    let is_enabled = context.stack.kubernetes && context.stack.components.contains_key(firewall::COMPONENT);
+    let is_enabled = platform.stack.kubernetes && platform.stack.components.contains_key(firewall::COMPONENT);
     if !is_enabled {
         return Vec::new();
     }
 
     let is_applied = desired.state.applied_components().contains_key(firewall::COMPONENT);
     if is_applied && let Some(record) = record {
-        let revoked = revoked_admin_access(&context.blueprint, &context.stack, record);
+        let revoked = revoked_admin_access(platform.blueprint, platform.stack, record);
         return revoked.into_iter().map(PlanFinding::RevokedAccess).collect();
     }
     desired
@@ -360,7 +362,7 @@ async fn observe(
     }
 
     refuse_renamed(&context.blueprint, record)?;
-    refuse_overlaps(context, &preview)?;
+    refuse_overlaps(context.platform(), &context.document, &preview)?;
     refuse_fixed_settings(&context.blueprint, record, &preview)?;
     preview.masters(record)?;
     Ok(preview)

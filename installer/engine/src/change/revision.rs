@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
 use castrum_model::keys::RotationStage;
 use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
@@ -88,7 +89,7 @@ pub async fn plan_against_revision(
     let planned = plan(&context, applied.as_ref(), notifier, delete_volumes).await;
     let mut report = planned.map_err(|error| head.relabel_error(error))?;
     report.data_loss.skips_backup = frontend.skips_backup();
-    let mut unchecked = unchecked(&context, applied.as_ref(), &report);
+    let mut unchecked = unchecked(&context.blueprint, applied.as_ref(), &report);
     if has_new_mirrors {
         unchecked
             .push("the new `stack.mirrors`, because a preview downloads from those of the base".to_owned());
@@ -202,7 +203,7 @@ async fn plan(
     refuse_fixed_settings(&context.blueprint, existing, &preview)?;
     preview.masters(existing)?;
     let mut report = preview.plan(notifier, platform, &context.document, existing)?;
-    notifier.show(&consequences(context, &preview, existing));
+    notifier.show(&consequences(platform, &preview, existing));
 
     let none = AssumedReleases::default();
     let assumed = applied.map_or(&none, |applied| &applied.releases);
@@ -210,7 +211,7 @@ async fn plan(
     report.software =
         plan_without_cluster(platform, &record.pins, assumed, &deployments, delete_volumes).await?;
     if let Some(applied) = applied {
-        notifier.show(&plan_administrators(context, applied, &software, &mut report)?);
+        notifier.show(&plan_administrators(&context.blueprint, applied, &software, &mut report)?);
     }
 
     let losses = &mut report.data_loss.losses;
@@ -222,12 +223,11 @@ async fn plan(
 }
 
 fn plan_administrators(
-    context: &Context,
+    blueprint: &Blueprint,
     applied: &AssumedCluster,
     software: &Software,
     report: &mut PlanReport,
 ) -> Result<Vec<PlanFinding>, Error> {
-    let blueprint = &context.blueprint;
     let declared = administrators::declared(blueprint)?;
     let Some(change) = AdministratorChange::between(applied.administrators.clone(), declared) else {
         return Ok(Vec::new());
@@ -299,7 +299,7 @@ async fn observe(
     Ok(preview)
 }
 
-fn unchecked(context: &Context, applied: Option<&AssumedCluster>, report: &PlanReport) -> Vec<String> {
+fn unchecked(blueprint: &Blueprint, applied: Option<&AssumedCluster>, report: &PlanReport) -> Vec<String> {
     let is_machine = |path: &ResourcePath| path.kind == ResourceKind::Machine;
     let removes_machines = super::report::removed_paths(&report.forecast).any(is_machine);
     let changes_releases = !report.software.changes.is_empty();
@@ -328,7 +328,7 @@ fn unchecked(context: &Context, applied: Option<&AssumedCluster>, report: &PlanR
         subjects.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect();
 
     for (name, pinned) in applied.into_iter().flat_map(|applied| &applied.record.pins.sites) {
-        if context.blueprint.sites.get(name).is_some_and(|site| !pinned.matches(site)) {
+        if blueprint.sites.get(name).is_some_and(|site| !pinned.matches(site)) {
             unchecked.push(format!("whether the new settings of site `{name}` still select the account and region of its resources"));
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use castrum_config::blueprint::{Blueprint, CommonSettings};
+use castrum_config::document::Document;
 use castrum_config::overlaps::{address_conflict, virtual_addresses};
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
@@ -14,8 +15,8 @@ use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::record::{ClusterRecord, declared_hosts};
 use castrum_planner::safety::DisruptionReport;
-use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
+use castrum_project::platform::PlatformSpec;
 use castrum_project::problems::refuse_problems;
 use castrum_state::keyring::storage_of;
 use castrum_state::store::{Project, ProjectError};
@@ -283,7 +284,11 @@ pub(crate) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -
 
 /// Rejects container ranges and virtual addresses that cover the observed address of a node, unless its machine is being
 /// replaced.
-pub(crate) fn refuse_overlaps(context: &Context, preview: &Preview) -> Result<(), Error> {
+pub(crate) fn refuse_overlaps(
+    platform: PlatformSpec<'_>,
+    document: &Document,
+    preview: &Preview,
+) -> Result<(), Error> {
     let Preview { desired, observed, .. } = preview;
     let retained = desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
     let addresses: Vec<(&NodeName, IpAddr)> =
@@ -294,9 +299,9 @@ pub(crate) fn refuse_overlaps(context: &Context, preview: &Preview) -> Result<()
         let inside = addresses.iter().find(|(_, address)| range.contains(*address));
         conflicts.extend(inside.map(|(name, address)| address_conflict(range, name.as_str(), *address)));
     }
-    for shared in virtual_addresses(&context.blueprint, &context.stack) {
+    for shared in virtual_addresses(platform.blueprint, platform.stack) {
         let owner = addresses.iter().find(|(_, address)| *address == shared.address);
         conflicts.extend(owner.map(|(name, _)| shared.conflict(&format!("belongs to the node {name}"))));
     }
-    refuse_problems(&context.document, &conflicts)
+    refuse_problems(document, &conflicts)
 }

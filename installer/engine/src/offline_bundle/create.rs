@@ -76,7 +76,7 @@ pub async fn create_bundle(
     pin_artifacts(context.platform(), &mut record, &BTreeSet::new(), &events).await?;
     software.pin_images(&context.blueprint, &BTreeSet::new(), &events).await?;
     let has_helm = context.stack.kubernetes().is_some();
-    let has_kustomize = has_kustomization(context);
+    let has_kustomize = has_kustomization(&context.blueprint, &context.base_dir);
     let channel = context.blueprint.stack.channel.as_deref();
     if has_helm {
         conda_program(&cache, channel, &helm::package(), "bin/helm").await.with_class(ErrorClass::Other)?;

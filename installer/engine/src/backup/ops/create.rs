@@ -66,7 +66,7 @@ pub async fn take_backups(
 }
 
 async fn select(context: &Context, options: &BackupOptions) -> Result<Selection, Error> {
-    let supported = components_with_backups(context);
+    let supported = components_with_backups(&context.stack);
     if supported.is_empty() {
         return Err(Error::other("no component of the stack supports backups")
             .hint("add a `backup` section to a component of the stack"));

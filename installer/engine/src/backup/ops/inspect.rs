@@ -73,7 +73,7 @@ pub async fn verify_backups(
 
 /// Includes a `live` or failed backup, which a restore would pass over. A newer unreadable entry is a failure.
 async fn newest_of_existing(context: &Context, store: &Store) -> Result<Outcomes, Error> {
-    let components = components_with_backups(context).into_iter();
+    let components = components_with_backups(&context.stack).into_iter();
     let mut subjects: BTreeSet<_> =
         components.map(|component| BackupSubject::Component { component }).collect();
     let listing = store.list().await?;

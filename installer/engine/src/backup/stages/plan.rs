@@ -93,7 +93,7 @@ pub(crate) async fn plan_claims(
         }
 
         if loses_data || (found.is_lost && needs_restore) {
-            let obstacle = find_obstacle(context, preview, found, plan.skips_backup);
+            let obstacle = find_obstacle(preview, found, backs_up_volumes(context), plan.skips_backup);
             plan.claims.push(plan_claim(claim, needs_restore, obstacle));
             sources.extend(found.volume.node.clone());
         }
@@ -179,9 +179,9 @@ fn is_alive(preview: &Preview, node: &NodeName) -> bool {
 
 /// Why the run takes no backup of a claim, to follow "because".
 fn find_obstacle(
-    context: &Context,
     preview: &Preview,
     found: &ObservedClaim,
+    can_back_up: bool,
     skips_backup: bool,
 ) -> Option<String> {
     if found.is_lost {
@@ -190,7 +190,7 @@ fn find_obstacle(
         Some(format!("{node} is down"))
     } else if skips_backup {
         Some("`--skip-backup` is set".to_owned())
-    } else if backs_up_volumes(context) {
+    } else if can_back_up {
         found.claim.obstacle().map(str::to_owned)
     } else {
         Some("the component `volume-backup` is disabled".to_owned())

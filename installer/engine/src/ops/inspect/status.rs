@@ -66,7 +66,7 @@ impl Inspection {
     pub async fn observe_backups(&mut self, context: &Context) {
         self.backups = match &self.api {
             ObservedApi::Skipped => None,
-            ObservedApi::Failed(cause) => Some(BackupHealth::unknown(context, cause.clone())),
+            ObservedApi::Failed(cause) => Some(BackupHealth::unknown(&context.blueprint, cause.clone())),
             ObservedApi::Answered { .. } => Some(BackupHealth::observe(context).await),
         };
     }

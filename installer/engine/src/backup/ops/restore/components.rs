@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_backup::{Store, snapshot};
+use castrum_config::stack::Stack;
 use castrum_model::backup::Backup;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, ResourceKind, Timestamp};
@@ -10,10 +11,9 @@ use castrum_planner::backup::{
     RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
 use castrum_planner::record::{ClusterRecord, PendingRestore, StateChange};
-use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_reconcile::Engine;
-use castrum_state::store::random_bytes;
+use castrum_state::store::{Project, random_bytes};
 use castrum_state::text::utc;
 use futures_util::TryStreamExt as _;
 use itertools::Itertools;
@@ -55,7 +55,7 @@ pub(super) async fn restore_components(
     let context = operation.context;
     let pinned = next.clone().map_or_else(|| context.existing_record(), Ok)?;
     for backup in backups {
-        refuse_unknown_encryption_key(context, &pinned, backup)?;
+        refuse_unknown_encryption_key(&context.stack, &context.project, &pinned, backup)?;
         // Reading a snapshot to its end authenticates it.
         let mut plaintext = snapshot::read(store, backup);
         while plaintext.try_next().await?.is_some() {}
@@ -153,14 +153,15 @@ pub(super) async fn restore_observed(
 
 /// Fails if the backup's data was encrypted with keys that this cluster's keyring cannot derive.
 fn refuse_unknown_encryption_key(
-    context: &Context,
+    stack: &Stack,
+    project: &Project,
     record: &ClusterRecord,
     backup: &Backup,
 ) -> Result<(), Error> {
     // A dry run does not fetch a missing keyring.
-    if !context.stack.has_encryption_key()
-        || !context.project.has_keyring()?
-        || own_keys(context, &record.pins.cluster_id)?.contains(&backup.key)
+    if !stack.has_encryption_key()
+        || !project.has_keyring()?
+        || own_keys(project, &record.pins.cluster_id)?.contains(&backup.key)
     {
         return Ok(());
     }

@@ -44,7 +44,7 @@ impl<'a> Handover<'a> {
         epoch: u64,
     ) -> Result<(), Error> {
         let context = operation.context;
-        record_epoch(context, epoch)?;
+        record_epoch(&context.project, epoch)?;
 
         if self.bucket_epoch.is_some() {
             let write = async {
@@ -56,7 +56,12 @@ impl<'a> Handover<'a> {
             self.tolerate_outage(operation, error)?;
         }
 
-        let own = own_store(context, &context.existing_record()?, project_storage(context)?)?.fenced(epoch);
+        let own = own_store(
+            &context.project,
+            &context.existing_record()?,
+            project_storage(&context.blueprint, &context.project)?,
+        )?
+        .fenced(epoch);
         self.copy_to(&own, backups).await
     }
 

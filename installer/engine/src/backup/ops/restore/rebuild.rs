@@ -167,7 +167,7 @@ fn complete_snapshots(
             .hint("restore it by name after the rebuild"));
     }
 
-    for component in components_with_backups(operation.context) {
+    for component in components_with_backups(&operation.context.stack) {
         let subject = BackupSubject::Component { component };
         if chosen.iter().all(|backup| backup.subject() != subject) {
             refuse_recent_reset(listing, &subject)?;

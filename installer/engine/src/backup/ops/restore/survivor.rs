@@ -46,7 +46,7 @@ pub async fn recover_etcd(
 
     // The snapshots are encrypted. Only an approved one is copied to the cluster's store.
     let scratch = tempfile::tempdir().with_class(ErrorClass::Other)?;
-    let store = own_store(context, &record, storage::directory(scratch.path()))?;
+    let store = own_store(&context.project, &record, storage::directory(scratch.path()))?;
     if let Some(pending) = record.state.restores().get(component) {
         frontend.note(&format!("resuming the restore of {component} from `{}`\n", pending.backup));
         return restore_components(&operation, &store, &[], None).await;
