@@ -3,7 +3,7 @@
 //! Imports run one way:
 //!
 //! ```text
-//! ops ──▶ backup::ops ──▶ change, backup::stages ──▶ backup, offline_bundle ──▶ software ──▶ access
+//! ops ──▶ backup::ops ──▶ change ──▶ backup::stages ──▶ backup, offline_bundle ──▶ software ──▶ access
 //! ```
 
 mod access;

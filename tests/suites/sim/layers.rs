@@ -34,7 +34,8 @@ const ENGINE: Layers = &[
     &["software"],
     &["offline_bundle"],
     &["backup"],
-    &["change", "backup::stages"],
+    &["backup::stages"],
+    &["change"],
     &["backup::ops"],
     &["ops"],
 ];

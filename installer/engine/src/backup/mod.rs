@@ -9,8 +9,8 @@
 //!
 //! The parts lie on three layers:
 //!
-//! - The files of this directory lie below `change`, and import nothing of it.
-//! - [`stages`] shares the layer of `change`: the stages of a change call it, and it reads their plan.
+//! - The files of this directory are the lowest.
+//! - [`stages`] lies between them and `change`, whose stages call it.
 //! - [`ops`] lies above `change`. Only `crate::ops` imports it.
 
 pub(crate) mod choice;

@@ -49,10 +49,27 @@ impl<'a> Plan<'a> {
         if is_new && desired.masters().count() == 1 {
             notifier.show(&[PlanFinding::SingleMaster]);
         }
-        notifier.show(bucket::check(&self, frontend.is_dry_run()).await?.as_slice());
+
+        // The dry run of a restore has read its store already, and has not fetched a missing keyring.
+        let is_dry_run = frontend.is_dry_run();
+        if !(is_dry_run && self.intent.goal == Goal::Restore) {
+            notifier.show(bucket::check(self.context, self.needs_bucket()?, is_dry_run).await?.as_slice());
+        }
 
         self.report.findings.extend(notifier.take());
         Ok(CheckedPlan { plan: self, images })
+    }
+
+    /// Whether the plan must not run without the backup bucket, if the blueprint has one: it changes the section, its
+    /// credential, the keys or the administrators.
+    pub(super) fn needs_bucket(&self) -> Result<bool, Error> {
+        if !self.intent.goal.requires_health() {
+            return Ok(self.intent.goal == Goal::RotateKeys);
+        }
+        match &self.record {
+            Some(record) if !self.report.changes_administrators => bucket::has_changed(self.context, record),
+            _ => Ok(true),
+        }
     }
 
     fn refuse_stale_saved_plan(&self) -> Result<(), Error> {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use castrum_model::keys::RotationStage;
 use castrum_model::names::{ResourceKind, Timestamp};
 use castrum_planner::change::{begin_decommissions, begin_rollout, forget_deleted_nodes};
 use castrum_planner::desired::Desired;
@@ -91,10 +92,20 @@ impl<'a> ApprovedPlan<'a> {
         if let Some(edit) = intent.edit {
             write_edit(&context.project, edit)?;
         }
-        intent.next =
-            back_up_before_irreversible(context, operation.frontend, intent.next.take(), report).await?;
+        intent.next = back_up_before_irreversible(
+            context,
+            operation.frontend,
+            intent.next.take(),
+            &report.changes,
+            &report.deployed_versions,
+        )
+        .await?;
         let (mut engine, desired, record) = start(operation, &approval, &mut plan, images).await?;
-        bucket::store_keyring_before_run(&plan, operation.frontend).await?;
+        let activates_key =
+            plan.preview.desired.keys.stage == RotationStage::Overlap && plan.intent.goal != Goal::Restore;
+        if activates_key || plan.needs_bucket()? {
+            bucket::store_keyring_before_run(context, operation.frontend).await?;
+        }
 
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.

@@ -29,6 +29,7 @@ use super::frontend::Frontend;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use super::safeguards::{refuse_fixed_settings, refuse_overlaps};
+use super::volume_moves::placement_query;
 use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
 use crate::access::kubernetes::kubernetes;
@@ -39,7 +40,7 @@ use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
 use crate::backup::preconditions::unfinished_rebuild;
-use crate::backup::stages::plan::plan_claims;
+use crate::backup::stages::plan::{RestoringRun, plan_claims};
 use crate::backup::stages::{bucket, upgrade};
 use crate::finding::{PlanFinding, version_findings};
 use crate::notifier::{FindingCollector, Notifier};
@@ -108,7 +109,12 @@ pub(crate) async fn prepare<'a>(
     report.data_loss.skips_backup = skips_backup;
     plan_data_changes(context, &preview, &mut report).await?;
     let may_restore = intent.goal.requires_health() || intent.allows_restores;
-    plan_claims(context, notifier, &preview, &mut report, may_restore).await?;
+    let run = may_restore.then(|| RestoringRun {
+        forecast: &report.forecast,
+        software: &report.software,
+        placement: placement_query(&preview.desired, &preview.observed, BTreeSet::new()),
+    });
+    plan_claims(context, notifier, &preview, &mut report.data_loss, run).await?;
     if intent.goal.requires_health() && record.is_some() {
         notifier.show(bucket::former_cluster(context, &preview).await.as_slice());
     }

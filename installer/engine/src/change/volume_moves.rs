@@ -86,7 +86,7 @@ impl Removals<'_> {
 }
 
 /// Asks where the volumes of `sources` can be, including the schedulable nodes that the run creates.
-pub(crate) fn placement_query(
+pub(super) fn placement_query(
     desired: &Desired,
     observed: &Observed,
     sources: BTreeSet<NodeName>,

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use castrum_config::blueprint::Blueprint;
-use castrum_model::keys::RotationStage;
-use castrum_planner::record::ClusterState;
+use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::stack_secrets::pin_secrets;
@@ -17,8 +15,6 @@ use crate::backup::epoch::is_new_cluster;
 use crate::backup::recovery::{check_bucket, store_recovery_files};
 use crate::backup::section::{SECTION, section_values};
 use crate::backup::store::{default_storage, list_default_store};
-use crate::change::intent::Goal;
-use crate::change::prepare::Plan;
 use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
@@ -26,21 +22,9 @@ use crate::notifier::Notifier;
 const REQUIRED_TIMEOUT: Duration = Duration::from_mins(1);
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn is_applied(blueprint: &Blueprint, state: &ClusterState) -> bool {
-    state.applied_infrastructure().get(SECTION) == Some(&section_values(blueprint))
-}
-
-/// Whether the plan must not run without the bucket: it changes the section, its credential, the keys or the administrators.
-fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
-    let Plan { context, intent, record, report, .. } = plan;
+/// Whether the section or its credential differs from the applied one. A pending restore counts as no change.
+pub(crate) fn has_changed(context: &Context, record: &ClusterRecord) -> Result<bool, Error> {
     let Some(settings) = &context.blueprint.backup else { return Ok(false) };
-    if !intent.goal.requires_health() {
-        return Ok(intent.goal == Goal::RotateKeys);
-    }
-    if report.changes_administrators {
-        return Ok(true);
-    }
-    let Some(record) = record else { return Ok(true) };
     if !record.state.restores().is_empty() {
         return Ok(false);
     }
@@ -49,7 +33,9 @@ fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
     pin_secrets(context, &mut pins)?;
     let is_same_credential =
         pins.secrets.get(&settings.credentials) == record.pins.secrets.get(&settings.credentials);
-    Ok(!is_same_credential || !is_applied(&context.blueprint, &record.state))
+    let is_applied =
+        record.state.applied_infrastructure().get(SECTION) == Some(&section_values(&context.blueprint));
+    Ok(!is_same_credential || !is_applied)
 }
 
 /// Fails if the blueprint has a bucket that this machine cannot list. Needs no keyring.
@@ -62,17 +48,15 @@ pub async fn check_bucket_access(context: &Context) -> Result<(), Error> {
     within(REQUIRED_TIMEOUT, async { bucket.directories().await.map(drop).map_err(Error::from) }).await
 }
 
-/// Tests the bucket. Only warns about a bucket that has worked before, so that its outage blocks no repair.
-pub(crate) async fn check(plan: &Plan<'_>, is_dry_run: bool) -> Result<Option<PlanFinding>, Error> {
-    let Some(settings) = &plan.context.blueprint.backup else { return Ok(None) };
-    // Such a run has read its store already, and has not fetched a missing keyring.
-    if is_dry_run && plan.intent.goal == Goal::Restore {
-        return Ok(None);
-    }
-
-    let must_work = is_required(plan)?;
+/// Tests the bucket. Unless it `must_work`, a failure is only a finding, so that its outage blocks no repair.
+pub(crate) async fn check(
+    context: &Context,
+    must_work: bool,
+    is_dry_run: bool,
+) -> Result<Option<PlanFinding>, Error> {
+    let Some(settings) = &context.blueprint.backup else { return Ok(None) };
     let limit = if must_work { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
-    let Err(error) = within(limit, check_bucket(plan.context, is_dry_run)).await else {
+    let Err(error) = within(limit, check_bucket(context, is_dry_run)).await else {
         return Ok(None);
     };
 
@@ -98,16 +82,13 @@ pub(crate) async fn former_cluster(context: &Context, preview: &Preview) -> Opti
     Some(PlanFinding::FormerCluster { store, last_backup: last.name.clone() })
 }
 
-/// Stores the keyring if the run gives the masters a new bucket or lets them encrypt with a new key. Without the keyring,
-/// their backups would be unreadable after the loss of this machine.
-pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<(), Error> {
-    let Plan { context, intent, preview, .. } = plan;
+/// Must precede a run that gives the masters a new bucket or lets them encrypt with a new key. Without the keyring, their
+/// backups would be unreadable after the loss of this machine.
+pub(crate) async fn store_keyring_before_run(
+    context: &Context,
+    notifier: &dyn Notifier,
+) -> Result<(), Error> {
     let Some(settings) = &context.blueprint.backup else { return Ok(()) };
-    let activates_key = preview.desired.keys.stage == RotationStage::Overlap && intent.goal != Goal::Restore;
-    if !activates_key && !is_required(plan)? {
-        return Ok(());
-    }
-
     let stored = within(REQUIRED_TIMEOUT, store_recovery_files(context, notifier, None)).await;
     stored.map_err(|error| {
         error

@@ -6,13 +6,15 @@ use std::time::Duration;
 use castrum_backup::choice::{Choice, Wanted, choose};
 use castrum_backup::recovery::{self, RecoveryFile};
 use castrum_backup::{Listing, now};
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::backup::LastRestore;
 use castrum_model::names::{NodeName, ResourceKind};
 use castrum_model::resource::PowerState;
 use castrum_model::volumes::ClaimName;
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_planner::data_loss::{Data, DataLossPlan, ObservedVolume, has_vanished};
-use castrum_planner::plan::Action;
+use castrum_planner::plan::{Action, Forecast};
+use castrum_planner::software::SoftwarePlan;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::Installer as _;
@@ -27,8 +29,6 @@ use crate::access::volumes::{inspect_volumes, lost_among};
 use crate::backup::choice::{choice_findings, describe_setback, recent_namesake, skipped_claim};
 use crate::backup::preconditions::{backs_up_volumes, has_controller};
 use crate::backup::store::{default_storage, list_default_store};
-use crate::change::report::PlanReport;
-use crate::change::volume_moves::placement_query;
 use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
@@ -43,13 +43,21 @@ struct ObservedClaim {
     is_lost: bool,
 }
 
-/// Fills `report.data_loss.claims`. Unless the run `may_restore`, that covers only the claims that the plan deletes.
+/// A run that may restore lost claims.
+pub(crate) struct RestoringRun<'a> {
+    pub(crate) forecast: &'a Forecast,
+    pub(crate) software: &'a SoftwarePlan,
+    /// Has the nodes that the run creates, and no sources.
+    pub(crate) placement: StorageQuery,
+}
+
+/// Fills `plan.claims`. Without a `run`, that covers only the claims that the plan deletes.
 pub(crate) async fn plan_claims(
     context: &Context,
     notifier: &dyn Notifier,
     preview: &Preview,
-    report: &mut PlanReport,
-    may_restore: bool,
+    plan: &mut DataLossPlan,
+    mut run: Option<RestoringRun<'_>>,
 ) -> Result<(), Error> {
     let desired = &preview.desired;
     if !context.has_kubernetes_api() || desired.state.members().is_empty() {
@@ -58,25 +66,30 @@ pub(crate) async fn plan_claims(
     // A rebuild restores the volumes itself, and a pending restore of etcd replaces the claims.
     let is_restoring = desired.state.rebuild().is_some() || !desired.state.restores().is_empty();
     let has_target = desired.nodes.values().any(|node| node.schedulable);
-    let restores = may_restore && backs_up_volumes(context) && has_target && !is_restoring;
+    if is_restoring || !has_target || !backs_up_volumes(context) {
+        run = None;
+    }
 
     let mut observed = Vec::new();
-    if report.data_loss.deletes_claims() {
+    if plan.deletes_claims() {
         observed = observe_claims(context, preview).await?;
-    } else if restores && is_worth_searching(context, preview, report).await {
+    } else if let Some(run) = &run
+        && is_worth_searching(context, preview, run.forecast).await
+    {
         match within(TIMEOUT, observe_claims(context, preview)).await {
             Ok(claims) => observed = claims,
             Err(error) => tracing::warn!("cannot look for lost volumes: {}", error.summary()),
         }
     }
 
-    let PlanReport { data_loss: plan, software, .. } = report;
     let mut sources = BTreeSet::new();
     for found in &observed {
         let claim = &found.claim;
-        let is_deleted =
-            claim.is_deleted() || software.deleted_claims.iter().any(|deleted| deleted.claim == claim.name);
-        let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
+        let is_kept = |run: &RestoringRun<'_>| {
+            run.software.deleted_claims.iter().all(|deleted| deleted.claim != claim.name)
+        };
+        let needs_restore =
+            run.as_ref().is_some_and(is_kept) && !claim.is_deleted() && claim.local_volume().is_some();
         let loses_data = plan.names(&Data::Claim(claim.name.clone()));
         if let Some(node) = unregistered_holder(context, preview, found).await? {
             if !loses_data {
@@ -100,8 +113,11 @@ pub(crate) async fn plan_claims(
     }
 
     notifier.show(&fall_back_to_stored(context, &mut plan.claims).await);
-    if plan.restores_claims() {
-        mark_unschedulable(context, preview, sources, &mut plan.claims).await;
+    if let Some(run) = run
+        && plan.restores_claims()
+    {
+        mark_unschedulable(context, preview, &StorageQuery { sources, ..run.placement }, &mut plan.claims)
+            .await;
     }
     refuse_without_controller(context, plan).await
 }
@@ -122,11 +138,11 @@ pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<St
 }
 
 /// Spares a cluster without backups the search for lost claims, unless a machine is missing.
-async fn is_worth_searching(context: &Context, preview: &Preview, report: &PlanReport) -> bool {
+async fn is_worth_searching(context: &Context, preview: &Preview, forecast: &Forecast) -> bool {
     if !preview.desired.masters().any(|(name, _)| is_alive(preview, name)) {
         return false;
     }
-    let creates_machine = report.forecast.steps().any(|step| {
+    let creates_machine = forecast.steps().any(|step| {
         matches!(&step.action, Action::Ensure(ensure) if ensure.create && ensure.path.kind == ResourceKind::Machine)
     });
     if creates_machine || context.blueprint.backup.is_some() {
@@ -266,15 +282,14 @@ fn planned_backup(choice: Choice<'_>, last_restore: Option<&LastRestore>, store:
     PlannedBackup::Unknown { cause }
 }
 
-/// Checks taints and the other scheduling rules for the claims on `sources`. The run checks them again, so this may fail.
+/// Checks taints and the other scheduling rules for the claims in `query`. The run checks them again, so this may fail.
 async fn mark_unschedulable(
     context: &Context,
     preview: &Preview,
-    sources: BTreeSet<NodeName>,
+    query: &StorageQuery,
     plans: &mut [ClaimPlan],
 ) {
-    let query = placement_query(&preview.desired, &preview.observed, sources);
-    let Ok(storage) = within(TIMEOUT, inspect_volumes(context, &query)).await else { return };
+    let Ok(storage) = within(TIMEOUT, inspect_volumes(context, query)).await else { return };
 
     for group in &storage.groups {
         let targets = preview.desired.nodes.iter().filter(|(_, node)| node.schedulable);

@@ -3,7 +3,7 @@
 use castrum_model::backup::{Backup, BackupReason, Consistency};
 use castrum_model::names::ReleaseName;
 use castrum_model::volumes::ClaimName;
-use castrum_planner::change::to_back_up;
+use castrum_planner::change::{Change, DeployedVersions, to_back_up};
 use castrum_planner::claim_backups::PlannedBackup;
 use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::record::{ClusterRecord, StateChange};
@@ -15,7 +15,6 @@ use castrum_software::kubernetes::claim_access;
 use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::backup::runner::{BackupRunner, Selection};
-use crate::change::report::PlanReport;
 use crate::notifier::Notifier;
 
 const RETRY_HINT: &str =
@@ -123,7 +122,8 @@ pub(crate) async fn back_up_before_irreversible(
     context: &Context,
     notifier: &dyn Notifier,
     next: Option<ClusterRecord>,
-    plan: &PlanReport,
+    changes: &[Change],
+    deployed: &DeployedVersions,
 ) -> Result<Option<ClusterRecord>, Error> {
     if !context.environment().has_machines() {
         return Ok(next);
@@ -131,7 +131,7 @@ pub(crate) async fn back_up_before_irreversible(
     let Some(pinned) = context.record()? else { return Ok(next) };
     let mut next = next.unwrap_or(pinned);
 
-    let irreversible = to_back_up(&context.stack, &plan.changes, &plan.deployed_versions, &next.state);
+    let irreversible = to_back_up(&context.stack, changes, deployed, &next.state);
     if !irreversible.is_empty() {
         let backups = back_up(context, notifier, Selection::Components).await?;
         for backup in backups {

@@ -118,7 +118,7 @@ pub async fn set_availability(
         if options.want == Availability::Drained {
             plan.data_loss = plan_drain_losses(context, &current.desired, node).await?;
             plan.data_loss.skips_backup = frontend.skips_backup();
-            plan_claims(context, frontend, &current, &mut plan, false).await?;
+            plan_claims(context, frontend, &current, &mut plan.data_loss, None).await?;
         }
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
     }
