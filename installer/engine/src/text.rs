@@ -2,7 +2,7 @@
 
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::backup::{Backup, BackupReason, Verification};
-use castrum_model::names::{Digest, Timestamp};
+use castrum_model::names::{Digest, SiteName, Timestamp};
 use castrum_model::units::bytes;
 use castrum_planner::change::Difference;
 use castrum_planner::record::Attribute;
@@ -41,6 +41,14 @@ pub fn difference_sentence(difference: &Difference) -> String {
 pub fn violation_sentence(violation: &Violation) -> String {
     let round = violation.round.map_or_else(String::new, |round| format!("round {round}: "));
     format!("{round}{}", clean(&violation.to_string()))
+}
+
+/// Names the likely cause if no master in the cloud `site` answers.
+pub fn silent_masters_sentence(site: &SiteName) -> String {
+    format!(
+        "no master answers; check that `sites.{site}.settings.admin` has the address from which you connect, \
+         and run `castrum apply` after changing it"
+    )
 }
 
 /// The name of a backup, with the age, the size and any flaw.

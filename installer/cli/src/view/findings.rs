@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_config::stack::KubernetesStack;
 use castrum_engine::ops::PlanFinding;
-use castrum_engine::text::{backup_flaw, backup_summary, difference_sentence};
+use castrum_engine::text::{backup_flaw, backup_summary, difference_sentence, silent_masters_sentence};
 use castrum_model::backup::Backup;
 use castrum_model::wireguard::PORT;
 use castrum_planner::firewall::RevokedAccess;
@@ -101,10 +101,7 @@ fn wording(finding: &PlanFinding) -> Wording {
         PlanFinding::UnusableBastion { site, message, hint } => {
             hinted(&format!("site `{site}`: {}", clean(message)), &clean(hint.as_deref().unwrap_or_default()))
         }
-        PlanFinding::NoMasterAnswers(site) => warning(&format!(
-            "no master answers; check that `sites.{site}.settings.admin` has the address from which you connect, \
-             and run `castrum apply` after changing it"
-        )),
+        PlanFinding::NoMasterAnswers(site) => warning(&silent_masters_sentence(site)),
         PlanFinding::UnidentifiedHost { host, node, missing, cause } => warning(&format!(
             "Castrum could not log in to `{host}`, so it cannot tell whether that host is {} at a new address, and \
              plans it as the new node {node}\n  caused by: {}\n  hint: fix the login, then run `castrum plan` again",

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castrum_model::boot_log::{BootDiagnosis, BootLog, BootStage, StageTime};
-use castrum_model::names::{NodeName, ResourcePath, Timestamp};
+use castrum_model::names::{NodeName, ResourcePath, SiteName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::observed::Observed;
@@ -15,7 +15,7 @@ use castrum_state::text::clean;
 use futures_util::future::join_all;
 
 use super::site_preflight::is_cloud;
-use crate::finding::PlanFinding;
+use crate::text::silent_masters_sentence;
 
 /// How many console lines a diagnosis keeps.
 const CONSOLE_LINES: usize = 15;
@@ -29,9 +29,9 @@ pub(crate) async fn report_failed_boots(engine: &Engine, desired: &Desired, outc
     let failures = outcome.plan.failures.iter().filter(|failure| is_boot_failure(failure));
     let nodes: BTreeSet<NodeName> = failures.filter_map(|failure| failure.subject.node()).collect();
     if !nodes.is_empty()
-        && let Some(text) = unreachable_masters(&engine.sites, desired, &outcome.observed)
+        && let Some(site) = site_of_silent_masters(&engine.sites, desired, &outcome.observed)
     {
-        engine.events.emit(EventKind::Notice { text });
+        engine.events.emit(EventKind::Notice { text: silent_masters_sentence(&site) });
     }
 
     let events = nodes.into_iter().map(async |node| {
@@ -50,11 +50,11 @@ pub(crate) async fn report_failed_boots(engine: &Engine, desired: &Desired, outc
 }
 
 /// `None` unless masters run in a cloud, but none of them answers.
-pub(crate) fn unreachable_masters(
+pub(crate) fn site_of_silent_masters(
     sites: &Sites,
     desired: &Desired,
     observed: &Observed,
-) -> Option<PlanFinding> {
+) -> Option<SiteName> {
     if desired.masters().any(|(name, _)| observed.heartbeat(name).is_some()) {
         return None;
     }
@@ -62,7 +62,7 @@ pub(crate) fn unreachable_masters(
         observed.machine(&master.machine).is_some_and(|machine| machine.power == PowerState::On)
             && sites.provider_for(&master.machine).is_some_and(|provider| is_cloud(provider.as_ref()))
     })?;
-    Some(PlanFinding::NoMasterAnswers(master.machine.site.clone()))
+    Some(master.machine.site.clone())
 }
 
 fn is_boot_failure(failure: &PlanFailure) -> bool {

@@ -21,10 +21,11 @@ use castrum_state::keyring::trust::Trust;
 use castrum_state::store::Project;
 
 use super::bastions::warn_about_bastions;
-use super::boot::unreachable_masters;
+use super::boot::site_of_silent_masters;
 use super::context::ClusterAccess as _;
 use super::fleet::observer_fleet;
 use super::state_copy::fetch_newer;
+use crate::finding::PlanFinding;
 use crate::notifier::{Activity, Notifier};
 
 /// The input of a plan: the desired cluster and a read-only observation of it.
@@ -90,8 +91,10 @@ pub(crate) async fn preview_with(
         let fleet = observer_fleet(context, &record, &sites, trust.as_ref())?;
         let engine = Engine::observer(sites.clone(), fleet, notifier.listener(Activity::Observe));
         let observed = observe(&engine, &desired).await;
-        if desired.is_bootstrapped() {
-            notifier.show(unreachable_masters(&sites, &desired, &observed).as_slice());
+        if desired.is_bootstrapped()
+            && let Some(site) = site_of_silent_masters(&sites, &desired, &observed)
+        {
+            notifier.show(&[PlanFinding::NoMasterAnswers(site)]);
         }
         newer_state = fetch_newer(&context.project, &*engine.fleet).await?;
         observed

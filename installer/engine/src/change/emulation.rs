@@ -144,7 +144,7 @@ pub(crate) async fn review_minor_upgrade(context: &Context, pins: &Pins) -> Resu
         match async { Ok::<_, Error>(removed_apis_in_use(&cluster?.client, &version).await?) }.await {
             Ok(found) => in_use.extend(found),
             Err(error) => {
-                unchecked.push(PlanFinding::RemovedApisUnchecked { master, cause: error.summary() })
+                unchecked.push(PlanFinding::RemovedApisUnchecked { master, cause: error.summary() });
             }
         }
     }

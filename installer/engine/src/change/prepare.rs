@@ -213,12 +213,8 @@ fn newly_closed_ports(
         let revoked = revoked_admin_access(platform.blueprint, platform.stack, record);
         return revoked.into_iter().map(PlanFinding::RevokedAccess).collect();
     }
-    desired
-        .renderer
-        .firewall_summary()
-        .into_iter()
-        .map(|sentence| PlanFinding::ClosedPorts { sentence })
-        .collect()
+    let summary = desired.renderer.firewall_summary();
+    summary.into_iter().map(|sentence| PlanFinding::ClosedPorts { sentence }).collect()
 }
 
 /// A new version of a controller may refuse objects that the running one serves.

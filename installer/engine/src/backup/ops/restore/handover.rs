@@ -56,12 +56,9 @@ impl<'a> Handover<'a> {
             self.tolerate_outage(operation, error)?;
         }
 
-        let own = own_store(
-            &context.project,
-            &context.existing_record()?,
-            project_storage(&context.blueprint, &context.project)?,
-        )?
-        .fenced(epoch);
+        let record = context.existing_record()?;
+        let storage = project_storage(&context.blueprint, &context.project)?;
+        let own = own_store(&context.project, &record, storage)?.fenced(epoch);
         self.copy_to(&own, backups).await
     }
 
