@@ -3,12 +3,13 @@
 //! Imports run one way:
 //!
 //! ```text
-//! ops ──▶ backup::ops ──▶ change, backup::stages ──▶ backup, offline_bundle ──▶ software ──▶ access
+//! ops ──▶ backup::ops ──▶ change ──▶ backup::stages ──▶ backup, offline_bundle ──▶ software ──▶ access
 //! ```
 
 mod access;
 mod backup;
 mod change;
+mod finding;
 mod notifier;
 mod offline_bundle;
 pub mod ops;

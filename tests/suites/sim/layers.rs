@@ -34,13 +34,14 @@ const PROJECT: Layers = &[
 ];
 
 const ENGINE: Layers = &[
-    &["text"],
+    &["finding", "text"],
     &["notifier"],
     &["access"],
     &["software"],
     &["offline_bundle"],
     &["backup"],
-    &["change", "backup::stages"],
+    &["backup::stages"],
+    &["change"],
     &["backup::ops"],
     &["ops"],
 ];

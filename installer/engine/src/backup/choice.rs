@@ -1,58 +1,59 @@
-//! Chooses the backups to restore, and names those that it passes over.
+//! Turns the store's choice of backups into findings, and refuses a name that may mean several claims or clusters.
 
-use std::collections::BTreeMap;
-
+use castrum_backup::choice::{Choice, Wanted, choose};
 use castrum_backup::{Listing, now};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
-use castrum_model::units::bytes;
 use castrum_model::volumes::ClaimName;
 use castrum_project::error::Error;
-use castrum_state::text::clean;
 use itertools::Itertools;
 
-const HOUR_MILLIS: u64 = 3_600_000;
-const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
-/// Only the user may give up more of a claim's history than this for a better backup.
-const MAX_SETBACK_MILLIS: u64 = 2 * DAY_MILLIS;
+use crate::finding::PlanFinding;
+use crate::text::{DAY_MILLIS, backup_summary};
+
 /// How long a deleted claim or cluster may still be the one that its name means.
 const NAMESAKE_MILLIS: u64 = 30 * DAY_MILLIS;
 
-pub(crate) struct Choice {
-    /// At most one for each subject.
-    pub(crate) backups: Vec<Backup>,
-    /// Whole lines for the user.
-    pub(crate) notes: Vec<String>,
-    /// The claims whose backup the user must name, each with a text that names the candidates.
-    pub(crate) undecided: BTreeMap<BackupSubject, String>,
-}
-
-/// Chooses the newest good backup of each subject that has one. Fails if an unreadable entry may be newer.
-pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Result<Choice, Error> {
-    let mut newest: Vec<&Backup> = Vec::new();
-    for subject in subjects {
-        newest.extend(listing.newest_of(subject)?);
-    }
-    let mut backups: Vec<_> =
-        newest.iter().map(|backup| at_common_instant(listing, backup, &newest).clone()).collect();
-
-    let mut notes = Vec::new();
-    for subject in subjects {
-        let chosen = backups.iter().find(|backup| backup.subject() == *subject);
-        notes.extend(passed_over_warning(listing, subject, chosen));
-        notes.extend(namesake_note(listing, subject));
+/// Chooses the newest good backup of each subject that has one. Fails if an unreadable entry may be newer, or if the user
+/// must name a backup.
+pub(crate) fn choose_newest(
+    listing: &Listing,
+    subjects: Vec<BackupSubject>,
+) -> Result<(Vec<Backup>, Vec<PlanFinding>), Error> {
+    let wanted = subjects.iter().cloned().map(Wanted::from).collect_vec();
+    let choices: Vec<_> = choose(listing, &wanted, now()).into_iter().collect::<Result<_, _>>()?;
+    let causes = choices.iter().copied().filter_map(describe_setback).collect_vec();
+    if !causes.is_empty() {
+        return Err(Error { causes, ..Error::refused("cannot choose the backup to restore") });
     }
 
-    let undecided: BTreeMap<_, _> = backups
-        .iter()
-        .filter_map(|backup| Some((backup.subject(), describe_setback(listing, backup)?)))
-        .collect();
-    backups.retain(|backup| !undecided.contains_key(&backup.subject()));
-    notes.extend(backups.iter().map(defect_warning));
-    Ok(Choice { backups, notes, undecided })
+    let backups = choices.iter().filter_map(|choice| choice.backup().cloned()).collect();
+    Ok((backups, choice_findings(listing, &subjects.into_iter().zip(choices).collect_vec())))
 }
 
-/// Like [`choose_newest`]. Fails if the user must name a backup, as when several claims have recently had one name.
-pub(crate) fn choose_by_name(listing: &Listing, claims: &[ClaimName]) -> Result<Choice, Error> {
+/// The backups that `choices` pass over, and the defects of those that they name.
+pub(crate) fn choice_findings(
+    listing: &Listing,
+    choices: &[(BackupSubject, Choice<'_>)],
+) -> Vec<PlanFinding> {
+    let mut findings = Vec::new();
+    let mut named = Vec::new();
+    for (subject, choice) in choices {
+        findings.extend(passed_over(listing, subject, choice.best()));
+        findings.extend(namesake(listing, subject));
+        if let Choice::Superseded { best, .. } = *choice {
+            named.extend(best);
+        }
+        named.extend(choice.backup());
+    }
+    findings.extend(named.into_iter().filter_map(defect));
+    findings
+}
+
+/// Like [`choose_newest`]. Also fails if several claims have recently had one name.
+pub(crate) fn choose_by_name(
+    listing: &Listing,
+    claims: &[ClaimName],
+) -> Result<(Vec<Backup>, Vec<PlanFinding>), Error> {
     for name in claims {
         refuse_recent_namesakes(listing, name)?;
     }
@@ -63,12 +64,7 @@ pub(crate) fn choose_by_name(listing: &Listing, claims: &[ClaimName]) -> Result<
             of_name.max_by_key(|backup| (backup.reason != BackupReason::BeforeRestore, backup.taken_at));
         last.map_or_else(|| BackupSubject::Claim { claim: name.clone(), uid: String::new() }, Backup::subject)
     };
-    let choice = choose_newest(listing, &claims.iter().map(subject).collect_vec())?;
-    if choice.undecided.is_empty() {
-        return Ok(choice);
-    }
-    let causes = choice.undecided.into_values().collect();
-    Err(Error { causes, ..Error::refused("cannot choose the backup to restore") })
+    choose_newest(listing, claims.iter().map(subject).collect())
 }
 
 fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Error> {
@@ -79,7 +75,7 @@ fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Er
         return Ok(());
     }
 
-    let candidates = newest.into_iter().map(summarize).join(", ");
+    let candidates = newest.into_iter().map(|backup| backup_summary(backup, now())).join(", ");
     let text = format!("several claims have had the name {name}; their newest backups are {candidates}");
     Err(Error::refused(text).hint("choose with `castrum backup restore NAME`; the latest claim may be empty"))
 }
@@ -107,112 +103,54 @@ pub(crate) fn refuse_recent_reset(listing: &Listing, component: &BackupSubject) 
 
     let text = format!(
         "{} may be of a new, empty cluster; the last snapshot of the former one is {}",
-        summarize(newest),
-        summarize(former)
+        backup_summary(newest, now()),
+        backup_summary(former, now())
     );
     Err(Error::refused(text).hint("choose with `--snapshot NAME`"))
 }
 
-/// `None` unless the claim has a backup that is much newer than `chosen`.
-fn describe_setback(listing: &Listing, chosen: &Backup) -> Option<String> {
-    chosen.claim()?;
-    let newest = listing.passed_over(chosen).into_iter().rfind(|other| other.taken_at <= now())?;
-    (newest.taken_at.since(chosen.taken_at) > MAX_SETBACK_MILLIS).then(|| {
-        format!(
-            "{} is safer, but much older than {}; choose with `castrum backup restore NAME`",
-            summarize(chosen),
-            summarize(newest)
-        )
-    })
+/// `None` unless the user must choose.
+pub(crate) fn describe_setback(choice: Choice<'_>) -> Option<String> {
+    let Choice::Setback { best, newest } = choice else { return None };
+    let [best, newest] = [best, newest].map(|backup| backup_summary(backup, now()));
+    Some(format!("{best} is safer, but much older than {newest}; choose with `castrum backup restore NAME`"))
 }
 
-/// The name, with the age, the size and any flaw.
-fn summarize(backup: &Backup) -> String {
-    let age = match now().since(backup.taken_at) {
-        millis if millis < 2 * HOUR_MILLIS => format!("{} min", millis / 60_000),
-        millis if millis < 2 * DAY_MILLIS => format!("{} hours", millis / HOUR_MILLIS),
-        millis => format!("{} days", millis / DAY_MILLIS),
-    };
-    let caveat = flaw(backup).map_or_default(|text| format!(", {text}"));
-    format!("{} ({age} old, {}{caveat})", backup.name, bytes(backup.bytes()))
+/// The newest backup of a claim that gets an empty volume because it is annotated `skip`.
+pub(crate) fn skipped_claim(listing: &Listing, subject: &BackupSubject) -> Option<PlanFinding> {
+    let newest =
+        listing.of(subject).into_iter().rfind(|backup| backup.reason != BackupReason::BeforeRestore)?;
+    Some(PlanFinding::SkippedClaim { backup: Box::new(newest.clone()), now: now() })
 }
 
-/// Lines about a claim that gets an empty volume because it is annotated `skip`. Empty if it has no backup.
-pub(crate) fn skipped_warning(listing: &Listing, subject: &BackupSubject) -> String {
-    let newest = listing.of(subject).into_iter().rfind(|backup| backup.reason != BackupReason::BeforeRestore);
-    let Some(backup) = newest else { return String::new() };
-    format!(
-        "warning: {subject} is annotated `skip` and gets an empty volume, although it has the backup {}\n\
-         hint: `castrum backup restore {}` restores that data\n",
-        summarize(backup),
-        backup.name
-    )
-}
-
-/// A line about a backup that may not restore correct data. Empty for any other.
-pub(crate) fn defect_warning(backup: &Backup) -> String {
-    let defect = match (&backup.verification, backup.claim().map(|claim| &claim.consistency)) {
-        (Verification::Failed { cause, .. }, _) => format!("has failed its test: {cause}"),
-        (_, Some(Consistency::Live { cause: Some(cause) })) => {
-            format!("is a `live` copy, whose files may not fit together: {cause}")
+/// `None` unless the backup may not restore correct data.
+pub(crate) fn defect(backup: &Backup) -> Option<PlanFinding> {
+    let name = backup.name.clone();
+    match (&backup.verification, backup.claim().map(|claim| &claim.consistency)) {
+        (Verification::Failed { cause, .. }, _) => {
+            Some(PlanFinding::FailedBackup { name, cause: cause.clone() })
         }
-        _ => return String::new(),
-    };
-    format!("warning: `{}` {}\n", backup.name, clean(&defect))
+        (_, Some(Consistency::Live { cause: Some(cause) })) => {
+            Some(PlanFinding::LiveBackup { name, cause: cause.clone() })
+        }
+        _ => None,
+    }
 }
 
 fn claim_of(backup: &Backup) -> Option<&ClaimName> {
     backup.claim().map(|content| &content.claim)
 }
 
-/// Why the backup is not the first choice.
-fn flaw(backup: &Backup) -> Option<&'static str> {
-    if matches!(backup.verification, Verification::Failed { .. }) {
-        Some("failed its test")
-    } else if backup.reason == BackupReason::BeforeRestore {
-        Some("saved before a restore")
-    } else if backup.is_consistent() {
-        None
-    } else {
-        Some("a `live` copy")
-    }
-}
-
-/// The claims of a pod are cloned together. If one of them must go back to an older backup, so do the others.
-fn at_common_instant<'a>(listing: &'a Listing, backup: &'a Backup, newest: &[&Backup]) -> &'a Backup {
-    let Some(claim) = claim_of(backup) else { return backup };
-    let is_shared = |candidate: &&Backup| {
-        let mut simultaneous = newest.iter().filter(|other| other.taken_at == candidate.taken_at);
-        simultaneous.any(|other| claim_of(other).is_some_and(|name| name.namespace == claim.namespace))
-    };
-
-    let mut good = listing.of(&backup.subject()).into_iter().filter(|other| flaw(other).is_none());
-    good.find(is_shared).unwrap_or(backup)
-}
-
-fn passed_over_warning(
-    listing: &Listing,
-    subject: &BackupSubject,
-    chosen: Option<&Backup>,
-) -> Option<String> {
-    let is_newer = |other: &&Backup| {
-        other.subject() == *subject && chosen.is_none_or(|chosen| other.taken_at > chosen.taken_at)
-    };
-    let describe = |other: &Backup| {
-        let reason = flaw(other)
-            .unwrap_or("another claim of its pod has no good backup of that time, or its date is wrong");
-        format!("{} ({reason})", other.name)
-    };
-
-    let newer = listing.backups.iter().rev().filter(is_newer).map(describe).join(", ");
-    (!newer.is_empty())
-        .then(|| format!("warning: these newer backups of {subject} are restored only by name: {newer}\n"))
+fn passed_over(listing: &Listing, subject: &BackupSubject, chosen: Option<&Backup>) -> Option<PlanFinding> {
+    let is_newer = |other: &&Backup| chosen.is_none_or(|chosen| other.taken_at > chosen.taken_at);
+    let newer = listing.of(subject).into_iter().rev().filter(is_newer).cloned().collect_vec();
+    (!newer.is_empty()).then(|| PlanFinding::PassedOverBackups { subject: subject.clone(), newer })
 }
 
 /// A claim that was deleted and created again is often empty, so its predecessor may have the wanted data.
-fn namesake_note(listing: &Listing, subject: &BackupSubject) -> Option<String> {
+fn namesake(listing: &Listing, subject: &BackupSubject) -> Option<PlanFinding> {
     let last = last_of_namesakes(listing, subject)?;
-    Some(format!("note: another claim has had the name {subject}; its last backup is {}\n", last.name))
+    Some(PlanFinding::NamesakeClaim { subject: subject.clone(), last_backup: last.name.clone() })
 }
 
 #[cfg(test)]
@@ -221,6 +159,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::text::backup_flaw;
 
     fn backup(claim: &str, uid: &str, at: u64) -> Backup {
         let content = json!({
@@ -240,13 +179,13 @@ mod tests {
         }
     }
 
-    /// The names of the chosen backups, and the notes.
-    fn choose(backups: Vec<Backup>, claims: &[&str]) -> (String, String) {
+    /// The names of the chosen backups, and the findings.
+    fn choose(backups: Vec<Backup>, claims: &[&str]) -> (String, Vec<PlanFinding>) {
         let claims =
             claims.iter().map(|&name| ClaimName { namespace: "shop".to_owned(), name: name.to_owned() });
         let listing = Listing { backups, unreadable: Vec::new() };
-        let choice = choose_by_name(&listing, &claims.collect_vec()).unwrap();
-        (choice.backups.iter().map(|backup| &backup.name).join(" "), choice.notes.concat())
+        let (chosen, findings) = choose_by_name(&listing, &claims.collect_vec()).unwrap();
+        (chosen.iter().map(|backup| &backup.name).join(" "), findings)
     }
 
     #[test]
@@ -261,19 +200,24 @@ mod tests {
             backup("uploads", "c", 4),
         ];
 
-        let (chosen, notes) = choose(backups, &["data", "wal", "uploads"]);
+        let (chosen, findings) = choose(backups, &["data", "wal", "uploads"]);
         assert_eq!(chosen, "data-1 wal-1 uploads-4");
-        assert!(
-            notes.contains("data-3 (another claim") && notes.contains("wal-3 (failed its test)"),
-            "{notes}"
-        );
+
+        let passed_over = findings.iter().flat_map(|finding| match finding {
+            PlanFinding::PassedOverBackups { newer, .. } => newer.as_slice(),
+            _ => &[],
+        });
+        let flaws = passed_over.map(|backup| (backup.name.as_str(), backup_flaw(backup))).collect_vec();
+        assert_eq!(flaws, [("data-3", None), ("wal-3", Some("failed its test"))]);
     }
 
     #[test]
     fn the_last_backup_of_a_deleted_claim_of_the_same_name_is_named() {
-        let (chosen, notes) = choose(vec![backup("data", "old", 1), backup("data", "new", 2)], &["data"]);
+        let (chosen, findings) = choose(vec![backup("data", "old", 1), backup("data", "new", 2)], &["data"]);
         assert_eq!(chosen, "data-2");
-        assert!(notes.contains("its last backup is data-1"), "{notes}");
+        assert!(
+            matches!(&findings[..], [PlanFinding::NamesakeClaim { last_backup, .. }] if last_backup == "data-1")
+        );
     }
 
     #[test]
@@ -310,11 +254,14 @@ mod tests {
     fn much_older_common_instant_is_not_chosen() {
         let backups =
             vec![backup("data", "a", 1), backup("wal", "b", 1), backup("data", "a", 3 * DAY_MILLIS)];
-        let subjects = [backups[0].subject(), backups[1].subject()];
+        let subjects = vec![backups[0].subject(), backups[1].subject()];
 
-        let choice = choose_newest(&Listing { backups, unreadable: Vec::new() }, &subjects).unwrap();
-        assert_eq!(choice.backups, [backup("wal", "b", 1)]);
-        assert!(choice.undecided[&subjects[0]].starts_with("data-1 "));
+        let refusal = choose_newest(&Listing { backups, unreadable: Vec::new() }, subjects).err().unwrap();
+        assert!(
+            matches!(&refusal.causes[..], [cause] if cause.starts_with("data-1 ")),
+            "{:?}",
+            refusal.causes
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use castrum_config::blueprint::{Blueprint, CommonSettings};
+use castrum_config::document::Document;
 use castrum_config::overlaps::{address_conflict, virtual_addresses};
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
@@ -14,14 +15,15 @@ use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::record::{ClusterRecord, declared_hosts};
 use castrum_planner::safety::DisruptionReport;
-use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
+use castrum_project::platform::PlatformSpec;
 use castrum_project::problems::refuse_problems;
 use castrum_state::keyring::storage_of;
 use castrum_state::store::{Project, ProjectError};
 
 use crate::access::preview::Preview;
 use crate::access::state_copy::{stale_state, state_of_running_cluster};
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 use crate::text::{difference_sentence, violation_sentence};
 
@@ -264,9 +266,7 @@ pub(crate) fn refuse_without_keyring(project: &Project, observed: &Observed) -> 
 
 /// Warns if the cluster's keyring is missing, or if its state is missing or stale.
 pub fn warn_about_state(project: &Project, notifier: &dyn Notifier, preview: &Preview) -> Result<(), Error> {
-    let warn = |error: Error| {
-        notifier.note(&format!("warning: {}\nhint: {}\n", error.message, error.hints.join("; ")));
-    };
+    let warn = |Error { message, hints, .. }| notifier.show(&[PlanFinding::UnusableState { message, hints }]);
     match refuse_without_keyring(project, &preview.observed) {
         Err(error) if error.class == ErrorClass::Refused => warn(error),
         other => other?,
@@ -284,7 +284,11 @@ pub(crate) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -
 
 /// Rejects container ranges and virtual addresses that cover the observed address of a node, unless its machine is being
 /// replaced.
-pub(crate) fn refuse_overlaps(context: &Context, preview: &Preview) -> Result<(), Error> {
+pub(crate) fn refuse_overlaps(
+    platform: PlatformSpec<'_>,
+    document: &Document,
+    preview: &Preview,
+) -> Result<(), Error> {
     let Preview { desired, observed, .. } = preview;
     let retained = desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
     let addresses: Vec<(&NodeName, IpAddr)> =
@@ -295,9 +299,9 @@ pub(crate) fn refuse_overlaps(context: &Context, preview: &Preview) -> Result<()
         let inside = addresses.iter().find(|(_, address)| range.contains(*address));
         conflicts.extend(inside.map(|(name, address)| address_conflict(range, name.as_str(), *address)));
     }
-    for shared in virtual_addresses(&context.blueprint, &context.stack) {
+    for shared in virtual_addresses(platform.blueprint, platform.stack) {
         let owner = addresses.iter().find(|(_, address)| *address == shared.address);
         conflicts.extend(owner.map(|(name, _)| shared.conflict(&format!("belongs to the node {name}"))));
     }
-    refuse_problems(&context.document, &conflicts)
+    refuse_problems(document, &conflicts)
 }

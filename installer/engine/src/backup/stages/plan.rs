@@ -3,14 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use castrum_backup::Listing;
+use castrum_backup::choice::{Choice, Wanted, choose};
 use castrum_backup::recovery::{self, RecoveryFile};
+use castrum_backup::{Listing, now};
+use castrum_kube_api::requests::StorageQuery;
+use castrum_model::backup::LastRestore;
 use castrum_model::names::{NodeName, ResourceKind};
 use castrum_model::resource::PowerState;
 use castrum_model::volumes::ClaimName;
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_planner::data_loss::{Data, DataLossPlan, ObservedVolume, has_vanished};
-use castrum_planner::plan::Action;
+use castrum_planner::plan::{Action, Forecast};
+use castrum_planner::software::SoftwarePlan;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::Installer as _;
@@ -22,17 +26,15 @@ use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::access::volumes::{inspect_volumes, lost_among};
-use crate::backup::choice::{choose_newest, defect_warning, recent_namesake, skipped_warning};
+use crate::backup::choice::{choice_findings, describe_setback, recent_namesake, skipped_claim};
 use crate::backup::preconditions::{backs_up_volumes, has_controller};
-use crate::backup::store::{default_storage, default_store};
-use crate::change::report::PlanReport;
-use crate::change::volume_moves::placement_query;
+use crate::backup::store::{default_storage, list_default_store};
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// How long a plan waits for the list of backups, and for the search for lost claims.
 const TIMEOUT: Duration = Duration::from_secs(45);
 const SKIP_HINT: &str = "to delete the data without a backup, pass `--skip-backup`";
-const REGISTRATION_HINT: &str = "its kubelet registers within five minutes; then run the command again";
 
 /// A claim that has or had data.
 struct ObservedClaim {
@@ -41,13 +43,21 @@ struct ObservedClaim {
     is_lost: bool,
 }
 
-/// Fills `report.data_loss.claims`. Unless the run `may_restore`, that covers only the claims that the plan deletes.
+/// A run that may restore lost claims.
+pub(crate) struct RestoringRun<'a> {
+    pub(crate) forecast: &'a Forecast,
+    pub(crate) software: &'a SoftwarePlan,
+    /// Has the nodes that the run creates, and no sources.
+    pub(crate) placement: StorageQuery,
+}
+
+/// Fills `plan.claims`. Without a `run`, that covers only the claims that the plan deletes.
 pub(crate) async fn plan_claims(
     context: &Context,
     notifier: &dyn Notifier,
     preview: &Preview,
-    report: &mut PlanReport,
-    may_restore: bool,
+    plan: &mut DataLossPlan,
+    mut run: Option<RestoringRun<'_>>,
 ) -> Result<(), Error> {
     let desired = &preview.desired;
     if !context.has_kubernetes_api() || desired.state.members().is_empty() {
@@ -56,48 +66,58 @@ pub(crate) async fn plan_claims(
     // A rebuild restores the volumes itself, and a pending restore of etcd replaces the claims.
     let is_restoring = desired.state.rebuild().is_some() || !desired.state.restores().is_empty();
     let has_target = desired.nodes.values().any(|node| node.schedulable);
-    let restores = may_restore && backs_up_volumes(context) && has_target && !is_restoring;
+    if is_restoring || !has_target || !backs_up_volumes(context) {
+        run = None;
+    }
 
     let mut observed = Vec::new();
-    if report.data_loss.deletes_claims() {
+    if plan.deletes_claims() {
         observed = observe_claims(context, preview).await?;
-    } else if restores && is_worth_searching(context, preview, report).await {
+    } else if let Some(run) = &run
+        && is_worth_searching(context, preview, run.forecast).await
+    {
         match within(TIMEOUT, observe_claims(context, preview)).await {
             Ok(claims) => observed = claims,
             Err(error) => tracing::warn!("cannot look for lost volumes: {}", error.summary()),
         }
     }
 
-    let PlanReport { data_loss: plan, software, .. } = report;
     let mut sources = BTreeSet::new();
     for found in &observed {
         let claim = &found.claim;
-        let is_deleted =
-            claim.is_deleted() || software.deleted_claims.iter().any(|deleted| deleted.claim == claim.name);
-        let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
+        let is_kept = |run: &RestoringRun<'_>| {
+            run.software.deleted_claims.iter().all(|deleted| deleted.claim != claim.name)
+        };
+        let needs_restore =
+            run.as_ref().is_some_and(is_kept) && !claim.is_deleted() && claim.local_volume().is_some();
         let loses_data = plan.names(&Data::Claim(claim.name.clone()));
         if let Some(node) = unregistered_holder(context, preview, found).await? {
-            let text =
-                format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
             if !loses_data {
-                notifier.note(&format!("warning: {text}\nhint: {REGISTRATION_HINT}\n"));
+                notifier.show(&[PlanFinding::UnregisteredNode { claim: claim.name.clone(), node }]);
                 continue;
             }
             if !plan.skips_backup && !claim.is_skipped() {
-                return Err(Error::refused(text).hint(REGISTRATION_HINT).hint(SKIP_HINT));
+                let text =
+                    format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
+                return Err(Error::refused(text)
+                    .hint("its kubelet registers within five minutes; then run the command again")
+                    .hint(SKIP_HINT));
             }
         }
 
         if loses_data || (found.is_lost && needs_restore) {
-            let obstacle = find_obstacle(context, preview, found, plan.skips_backup);
+            let obstacle = find_obstacle(preview, found, backs_up_volumes(context), plan.skips_backup);
             plan.claims.push(plan_claim(claim, needs_restore, obstacle));
             sources.extend(found.volume.node.clone());
         }
     }
 
-    fall_back_to_stored(context, notifier, &mut plan.claims).await;
-    if plan.restores_claims() {
-        mark_unschedulable(context, preview, sources, &mut plan.claims).await;
+    notifier.show(&fall_back_to_stored(context, &mut plan.claims).await);
+    if let Some(run) = run
+        && plan.restores_claims()
+    {
+        mark_unschedulable(context, preview, &StorageQuery { sources, ..run.placement }, &mut plan.claims)
+            .await;
     }
     refuse_without_controller(context, plan).await
 }
@@ -118,11 +138,11 @@ pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<St
 }
 
 /// Spares a cluster without backups the search for lost claims, unless a machine is missing.
-async fn is_worth_searching(context: &Context, preview: &Preview, report: &PlanReport) -> bool {
+async fn is_worth_searching(context: &Context, preview: &Preview, forecast: &Forecast) -> bool {
     if !preview.desired.masters().any(|(name, _)| is_alive(preview, name)) {
         return false;
     }
-    let creates_machine = report.forecast.steps().any(|step| {
+    let creates_machine = forecast.steps().any(|step| {
         matches!(&step.action, Action::Ensure(ensure) if ensure.create && ensure.path.kind == ResourceKind::Machine)
     });
     if creates_machine || context.blueprint.backup.is_some() {
@@ -175,9 +195,9 @@ fn is_alive(preview: &Preview, node: &NodeName) -> bool {
 
 /// Why the run takes no backup of a claim, to follow "because".
 fn find_obstacle(
-    context: &Context,
     preview: &Preview,
     found: &ObservedClaim,
+    can_back_up: bool,
     skips_backup: bool,
 ) -> Option<String> {
     if found.is_lost {
@@ -186,7 +206,7 @@ fn find_obstacle(
         Some(format!("{node} is down"))
     } else if skips_backup {
         Some("`--skip-backup` is set".to_owned())
-    } else if backs_up_volumes(context) {
+    } else if can_back_up {
         found.claim.obstacle().map(str::to_owned)
     } else {
         Some("the component `volume-backup` is disabled".to_owned())
@@ -201,81 +221,75 @@ fn gets_empty_volume(planned: &ClaimPlan) -> bool {
     planned.needs_restore && planned.backup == PlannedBackup::Exempt
 }
 
-async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plans: &mut [ClaimPlan]) {
+async fn fall_back_to_stored(context: &Context, plans: &mut [ClaimPlan]) -> Vec<PlanFinding> {
     if !plans.iter().any(|planned| needs_stored_backup(planned) || gets_empty_volume(planned)) {
-        return;
+        return Vec::new();
     }
 
-    let choose = async {
-        let store = default_store(context).await?.store;
-        let listing = store.list().await?;
-        choose_stored(notifier, &listing, store.location(), plans)
-    };
-    let chosen = within(TIMEOUT, choose).await;
-    if let Err(error) = chosen {
-        for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-            planned.backup = PlannedBackup::Unknown { cause: error.summary() };
+    match within(TIMEOUT, list_default_store(context)).await {
+        Ok((listing, store)) => choose_stored(&listing, &store, plans),
+        Err(error) => {
+            for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
+                planned.backup = PlannedBackup::Unknown { cause: error.summary() };
+            }
+            Vec::new()
         }
     }
 }
 
 /// Looks up the newest backup of each claim that cannot get a new one. `store` is the location of `listing`.
-pub(crate) fn choose_stored(
-    notifier: &dyn Notifier,
-    listing: &Listing,
-    store: &str,
-    plans: &mut [ClaimPlan],
-) -> Result<(), Error> {
-    for planned in plans.iter().filter(|planned| gets_empty_volume(planned)) {
-        notifier.note(&skipped_warning(listing, &planned.subject()));
-    }
+pub(crate) fn choose_stored(listing: &Listing, store: &str, plans: &mut [ClaimPlan]) -> Vec<PlanFinding> {
+    let skipped = plans.iter().filter(|planned| gets_empty_volume(planned));
+    let mut findings = skipped.filter_map(|planned| skipped_claim(listing, &planned.subject())).collect_vec();
 
-    // An unreadable record of one claim must not keep the others from being restored.
-    let mut subjects = Vec::new();
-    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-        match listing.newest_of(&planned.subject()) {
-            Ok(_) => subjects.push(planned.subject()),
+    let plans = plans.iter_mut().filter(|planned| needs_stored_backup(planned)).collect_vec();
+    let wanted = plans
+        .iter()
+        .map(|planned| Wanted { subject: planned.subject(), last_restore: planned.last_restore.as_ref() });
+    let results = choose(listing, &wanted.collect_vec(), now());
+
+    let mut choices = Vec::new();
+    for (planned, result) in plans.into_iter().zip(results) {
+        match result {
+            Ok(choice) => {
+                let subject = planned.subject();
+                let namesake =
+                    recent_namesake(listing, &subject).filter(|other| choice.backup() != Some(*other));
+                planned.namesake_backup = namesake.map(|other| other.name.clone());
+                planned.backup = planned_backup(choice, planned.last_restore.as_ref(), store);
+                choices.push((subject, choice));
+            }
             Err(error) => planned.backup = PlannedBackup::Unknown { cause: Error::from(error).summary() },
         }
     }
-
-    let choice = choose_newest(listing, &subjects)?;
-    notifier.note(&choice.notes.concat());
-    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-        let subject = planned.subject();
-        let mut chosen = choice.backups.iter().find(|backup| backup.subject() == subject);
-        let mut fallback = PlannedBackup::Missing { store: store.to_owned() };
-        if let Some(cause) = choice.undecided.get(&subject) {
-            fallback = PlannedBackup::Unknown { cause: cause.clone() };
-        } else if let Some(restore) = &planned.last_restore
-            && restore.supersedes(chosen)
-        {
-            chosen = listing.backups.iter().find(|backup| restore.is_from(backup));
-            notifier.note(&chosen.map_or_default(defect_warning));
-            let cause = format!(
-                "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
-                 choose with `castrum backup restore NAME`",
-                restore.backup
-            );
-            fallback = PlannedBackup::Unknown { cause };
-        }
-
-        planned.backup = chosen.map_or(fallback, PlannedBackup::stored);
-        let namesake = recent_namesake(listing, &subject).filter(|other| chosen != Some(*other));
-        planned.namesake_backup = namesake.map(|other| other.name.clone());
-    }
-    Ok(())
+    findings.extend(choice_findings(listing, &choices));
+    findings
 }
 
-/// Checks taints and the other scheduling rules for the claims on `sources`. The run checks them again, so this may fail.
+fn planned_backup(choice: Choice<'_>, last_restore: Option<&LastRestore>, store: &str) -> PlannedBackup {
+    if let Some(backup) = choice.backup() {
+        return PlannedBackup::stored(backup);
+    }
+    if let Some(cause) = describe_setback(choice) {
+        return PlannedBackup::Unknown { cause };
+    }
+    let Some(restore) = last_restore else { return PlannedBackup::Missing { store: store.to_owned() } };
+    let cause = format!(
+        "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
+         choose with `castrum backup restore NAME`",
+        restore.backup
+    );
+    PlannedBackup::Unknown { cause }
+}
+
+/// Checks taints and the other scheduling rules for the claims in `query`. The run checks them again, so this may fail.
 async fn mark_unschedulable(
     context: &Context,
     preview: &Preview,
-    sources: BTreeSet<NodeName>,
+    query: &StorageQuery,
     plans: &mut [ClaimPlan],
 ) {
-    let query = placement_query(&preview.desired, &preview.observed, sources);
-    let Ok(storage) = within(TIMEOUT, inspect_volumes(context, &query)).await else { return };
+    let Ok(storage) = within(TIMEOUT, inspect_volumes(context, query)).await else { return };
 
     for group in &storage.groups {
         let targets = preview.desired.nodes.iter().filter(|(_, node)| node.schedulable);

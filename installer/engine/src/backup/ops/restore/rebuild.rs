@@ -167,7 +167,7 @@ fn complete_snapshots(
             .hint("restore it by name after the rebuild"));
     }
 
-    for component in components_with_backups(operation.context) {
+    for component in components_with_backups(&operation.context.stack) {
         let subject = BackupSubject::Component { component };
         if chosen.iter().all(|backup| backup.subject() != subject) {
             refuse_recent_reset(listing, &subject)?;
@@ -188,9 +188,9 @@ fn choose(
     listing: &Listing,
     subject: BackupSubject,
 ) -> Result<Option<Backup>, Error> {
-    let mut choice = choose_newest(listing, &[subject])?;
-    operation.frontend.note(&choice.notes.concat());
-    Ok(choice.backups.pop())
+    let (mut backups, findings) = choose_newest(listing, vec![subject])?;
+    operation.frontend.show(&findings);
+    Ok(backups.pop())
 }
 
 /// One line for the images and for each name of a claim. Only the restored etcd tells which claims exist.
@@ -377,7 +377,7 @@ impl Data<'_> {
                 plans.push(plan_claim(claim, true, Some("its volume is lost".to_owned())));
             }
         }
-        choose_stored(frontend, self.listing, self.runner.store().location(), &mut plans)?;
+        frontend.show(&choose_stored(self.listing, self.runner.store().location(), &mut plans));
         Ok(restore_reported(self.runner, frontend, &plans, &storage).await.err())
     }
 }
