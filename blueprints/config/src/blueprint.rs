@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::backup::BackupSettings;
 use castrum_model::hooks::Hooks;
+use castrum_model::https::Https;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::os::Architecture;
@@ -263,30 +264,6 @@ pub struct CustomCheck {
 pub struct PreflightConfig {
     /// The preflight checks whose failures are only warnings.
     pub ignored: BTreeSet<PreflightCategory>,
-}
-
-/// The blueprint's `https` section.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Https {
-    pub email: String,
-    /// The URL of the CA's ACME directory.
-    pub server: String,
-    /// The path in `caFile`, which the engine replaces with the file's PEM certificates.
-    pub ca_certificates: Vec<String>,
-}
-
-impl Https {
-    pub const DEFAULT_SERVER: &'static str = "https://acme-v02.api.letsencrypt.org/directory";
-
-    /// Names the terms that the account accepts, and where to read them.
-    pub fn terms(&self) -> String {
-        if self.server == Self::DEFAULT_SERVER {
-            "the terms of Let's Encrypt: https://letsencrypt.org/repository/".to_owned()
-        } else {
-            format!("the terms of the CA: see `meta.termsOfService` at {}", self.server)
-        }
-    }
 }
 
 /// The blueprint's `alerts` section.

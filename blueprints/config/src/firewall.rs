@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{Role, SiteName};
 use castrum_model::network::{AGENT_PORT, IpNet, Port, PortRange, Protocol};
-use castrum_model::wireguard::PeerList;
 use itertools::Itertools;
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::blueprint::{Blueprint, Group, NodeKind, Site};
@@ -18,18 +16,6 @@ use crate::stack::{KubernetesStack, PortScope, Stack};
 pub const COMPONENT: &str = "firewall";
 /// The component that gets the variable `peers`.
 pub const PEERS_COMPONENT: &str = "peer-server";
-
-/// The machines of the cluster, as IPv4 ranges.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Peers {
-    pub cluster: Vec<String>,
-    pub masters: Vec<String>,
-    /// The machines that host a network of nodes, which are not restricted.
-    pub hypervisors: Vec<String>,
-    /// Whether the masters open their `underlay` ports to any address, for the nodes of other sites.
-    pub admits_other_sites: bool,
-    pub wireguard: Option<PeerList>,
-}
 
 /// The exceptions that do not follow from the blueprint.
 #[derive(Debug, Clone, Default)]

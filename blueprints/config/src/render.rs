@@ -27,6 +27,7 @@ use castrum_model::manifest::{
 use castrum_model::membership::{MemberChange, MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::os::Architecture;
+use castrum_model::peers::Peers;
 use castrum_model::secrets::ProvidedSecret;
 use castrum_model::wireguard;
 use handlebars::{Context, Handlebars, RenderErrorReason};
@@ -35,7 +36,7 @@ use serde_json::{Value, json};
 pub use self::version::ComponentVersion;
 use self::version::EMULATION_FILE;
 use crate::blueprint::{Blueprint, NodeKind};
-use crate::firewall::{self, Firewall, FirewallExceptions, Peers};
+use crate::firewall::{self, Firewall, FirewallExceptions};
 use crate::stack::{
     CheckTemplate, Component, PortScope, SharedSecret, Stack, StackFiles, Variables, only_prints_identity,
 };

@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::AvailabilityScripts;
 use castrum_model::backup::BackupSettings;
+use castrum_model::https::Https;
 use castrum_model::manifest::Assertion;
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{ContainerRange, Port, PortRange, Protocol, parse_cidr};
@@ -39,7 +40,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::blueprint::{Alerts, Blueprint, Https, NodeKind};
+use crate::blueprint::{Alerts, Blueprint, NodeKind};
 
 pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::firewall::{Peers, admin_ranges};
+use castrum_config::firewall::admin_ranges;
 use castrum_config::stack::Stack;
 use castrum_model::names::{ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{IpNet, Ipv4Net};
+use castrum_model::peers::Peers;
 use castrum_model::settings::Settings;
 use itertools::Itertools;
 

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use castrum_config::blueprint::Https;
 use castrum_model::backup::{Backup, BackupSubject};
+use castrum_model::https::Https;
 use castrum_model::names::{ComponentName, NodeName, SiteName, Timestamp};
 use castrum_model::volumes::ClaimName;
 use castrum_planner::change::Difference;

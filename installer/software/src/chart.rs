@@ -549,7 +549,7 @@ mod tests {
     fn gitea_links_use_https_if_its_host_gets_a_certificate() {
         let https_of = |text: &str| {
             let mut values: Map<String, Value> = serde_json::from_str(text).unwrap();
-            let server = castrum_config::blueprint::Https::DEFAULT_SERVER;
+            let server = castrum_model::https::Https::DEFAULT_SERVER;
             Chart::built_in("gitea").unwrap().default_to_https(&mut values, server);
             values.get("https").and_then(Value::as_bool)
         };

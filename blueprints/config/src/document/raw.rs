@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::backup::{BackupSettings, Retention};
 use castrum_model::hooks::Hooks;
+use castrum_model::https::Https;
 use castrum_model::names::Role;
 use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
@@ -24,7 +25,7 @@ use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
-    Access, AlertTarget, Alerts, Autoscale, CustomCheck, Https, Limits, PreflightConfig, SourceOverride,
+    Access, AlertTarget, Alerts, Autoscale, CustomCheck, Limits, PreflightConfig, SourceOverride,
     StackConfig, StateBackendConfig,
 };
 use crate::host::HostConfig;

@@ -1,10 +1,10 @@
 //! Passes the blueprint's `https` section to the stack.
 
+use castrum_model::https::Https;
 use castrum_model::names::ComponentName;
 
 use super::KubernetesComponent::IngressGateway;
 use super::Stack;
-use crate::blueprint::Https;
 use crate::document::{Code, Problem};
 
 impl Stack {

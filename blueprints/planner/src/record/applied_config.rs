@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 
 use super::{ClusterRecord, Pins};
 
+const ACME_SERVER_INPUT: &str = "https.server";
+
 /// For each component, every configuration that a node may still run, the newest last.
 pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
 
@@ -129,6 +131,13 @@ pub struct AppliedConfig {
     pub unit: Option<Digest>,
     /// The digest of the parts whose change restarts nothing: checks, availability scripts and dependencies.
     pub metadata: Digest,
+}
+
+impl AppliedConfig {
+    /// The URL of the CA's ACME directory, if the component orders certificates.
+    pub fn acme_server(&self) -> Option<&str> {
+        self.inputs.get(ACME_SERVER_INPUT)?.as_str()
+    }
 }
 
 impl ClusterRecord {
@@ -256,11 +265,10 @@ fn inputs(
     }
 
     if read.contains("https") {
-        let section = json!(stack.https);
-        for field in ["email", "server"] {
-            inputs.insert(format!("https.{field}"), section[field].clone());
-        }
-        let trusted = stack.https.as_ref().map(|https| &https.ca_certificates).filter(|all| !all.is_empty());
+        let https = stack.https.as_ref();
+        inputs.insert("https.email".to_owned(), json!(https.map(|https| &https.email)));
+        inputs.insert(ACME_SERVER_INPUT.to_owned(), json!(https.map(|https| &https.server)));
+        let trusted = https.map(|https| &https.ca_certificates).filter(|all| !all.is_empty());
         inputs.insert("https.caFile".to_owned(), json!(trusted.map(Digest::of_json)));
     }
 

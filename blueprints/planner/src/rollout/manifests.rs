@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Limits;
-use castrum_config::firewall::{PEERS_COMPONENT, Peers};
+use castrum_config::firewall::PEERS_COMPONENT;
 use castrum_config::render::{
     ClusterContext, ComponentVersion, NodeContext, RenderError, Rendered, Renderer, Session,
 };
@@ -14,6 +14,7 @@ use castrum_model::keys::{Credentials, PublicKeys};
 use castrum_model::manifest::{BakePolicy, MANIFEST_FORMAT, Manifest, MemberOperation, Peer};
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
+use castrum_model::peers::Peers;
 use castrum_model::resource::CloudInstance;
 use castrum_model::wireguard::ListedNode;
 

@@ -181,9 +181,7 @@ pub(super) fn consequences(
 fn new_terms(blueprint: &Blueprint, preview: &Preview) -> Option<PlanFinding> {
     let https = blueprint.https.as_ref()?;
     let applied = preview.desired.state.applied_components();
-    let mut servers = applied.values().flatten().filter_map(|config| config.inputs.get("https.server"));
-
-    let is_new = !servers.any(|server| *server == https.server);
+    let is_new = applied.values().flatten().all(|config| config.acme_server() != Some(&https.server));
     is_new.then(|| PlanFinding::NewTerms(https.clone()))
 }
 

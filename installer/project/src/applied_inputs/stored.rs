@@ -11,6 +11,7 @@ use castrum_config::host::HostConfig;
 use castrum_config::{blueprint, document, open_port, software, watch};
 use castrum_model::backup::{self, Retention};
 use castrum_model::hooks::Hooks;
+use castrum_model::https;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::os::Architecture;
@@ -39,9 +40,10 @@ macro_rules! adapters {
 }
 
 adapters!(backup: BackupSettings);
-adapters!(blueprint: Access, AlertTarget, Alerts, Autoscale, Blueprint, CustomCheck, Group, Https, Limits);
+adapters!(blueprint: Access, AlertTarget, Alerts, Autoscale, Blueprint, CustomCheck, Group, Limits);
 adapters!(blueprint: ObjectStoreKind, PreflightConfig, Site, SourceOverride, StackConfig, StateBackendConfig);
 adapters!(document: Variable);
+adapters!(https: Https);
 adapters!(open_port: OpenPort, PortSource);
 adapters!(software: BundleConfig, ChartRef, Release, ReleaseSource, RepositoryCredentials, SecretSource);
 adapters!(watch: MaintenanceWindow, OnMasters, WatchPolicy);
@@ -87,7 +89,7 @@ pub(super) struct Blueprint {
     #[serde(default)]
     alerts: blueprint::Alerts,
     #[serde_as(as = "Option<Https>")]
-    https: Option<blueprint::Https>,
+    https: Option<https::Https>,
     #[serde_as(as = "WatchPolicy")]
     watch: watch::WatchPolicy,
 }
@@ -353,7 +355,7 @@ enum AlertTarget {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "blueprint::Https", rename_all = "camelCase")]
+#[serde(remote = "https::Https", rename_all = "camelCase")]
 struct Https {
     email: String,
     server: String,

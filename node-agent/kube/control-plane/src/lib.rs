@@ -7,3 +7,7 @@ pub mod etcd;
 pub mod nodes;
 mod readiness;
 pub mod registration;
+
+#[cfg(test)]
+#[path = "../../rendered.rs"]
+mod rendered;

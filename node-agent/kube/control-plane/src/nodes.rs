@@ -278,4 +278,17 @@ mod tests {
         assert_eq!(plan(&node(), &record(NOTHING, 5), at(30)), None);
         assert!(plan(&node(), &record(NOTHING, 5), at(6)).is_some());
     }
+
+    #[test]
+    fn stack_renders_the_metadata_of_each_node() {
+        let text = crate::rendered::live_file("node-metadata", "nodes.json");
+        let nodes: BTreeMap<String, Record> = serde_json::from_str(&text).unwrap();
+
+        assert_eq!(nodes["agents-1"].address, "192.0.2.2");
+        assert_eq!(nodes["agents-1"].metadata.labels["tier"], "web");
+        assert_eq!(
+            nodes["masters-1"].metadata.taints,
+            ["node-role.kubernetes.io/control-plane:NoSchedule", "dedicated=web:NoSchedule"]
+        );
+    }
 }

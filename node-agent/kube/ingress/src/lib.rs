@@ -21,6 +21,10 @@ mod route;
 mod traefik;
 mod traefik_objects;
 
+#[cfg(test)]
+#[path = "../../rendered.rs"]
+mod rendered;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -306,5 +310,25 @@ pub async fn run(args: Args) -> Result<()> {
         result = https::orders::run(&client, &args, updates) => result,
         result = https::answer_challenges(caches.challenges.clone()) => result,
         result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_renders_the_files_of_the_gateway() {
+        let file = |name| rendered::live_file("ingress-gateway", name);
+
+        let https: config::Config = serde_json::from_str(&file("https.json")).unwrap();
+        assert_eq!((https.node.as_str(), https.address.as_str()), ("masters-1", "192.0.2.1"));
+        assert_eq!(https.settings.unwrap().email, "ops@example.org");
+
+        let grants: Grants = serde_json::from_str(&file("grants.json")).unwrap();
+        assert!(grants.auth_addresses.is_empty());
+
+        let public_agents: Settings = api::from_yaml(&file("public-agents.yaml"));
+        assert_eq!(public_agents.nodes["agents-1"], "192.0.2.2");
     }
 }

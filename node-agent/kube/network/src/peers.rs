@@ -13,10 +13,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use castrum_kube_runtime::tls::TlsFiles;
 use castrum_kube_runtime::{server, wire};
-use castrum_model::wireguard::{PeerList, UNDERLAY_SEGMENT};
+use castrum_model::wireguard::UNDERLAY_SEGMENT;
 use futures_util::future::join_all;
 use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, BufReader};
 use tokio::sync::{Notify, watch};
@@ -36,25 +35,7 @@ pub struct PeerArgs {
     pub tls: TlsFiles,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Peers {
-    pub cluster: Vec<Ipv4Net>,
-    pub masters: Vec<Ipv4Net>,
-    pub hypervisors: Vec<Ipv4Net>,
-    #[serde(default)]
-    pub admits_other_sites: bool,
-    #[serde(default)]
-    pub wireguard: Option<PeerList>,
-}
-
-impl Peers {
-    /// Whether the holder of a certificate named `castrum:COMPONENT:NODE` may read this. While the port is open to every address,
-    /// no firewall keeps out a removed node, whose certificate is still valid.
-    fn admits(&self, common_name: &str) -> bool {
-        let Some(list) = self.wireguard.as_ref().filter(|_| self.admits_other_sites) else { return true };
-        common_name.rsplit_once(':').is_some_and(|(_, node)| list.nodes.contains_key(node))
-    }
-}
+pub(crate) type Peers = castrum_model::peers::Peers<Ipv4Net>;
 
 fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()

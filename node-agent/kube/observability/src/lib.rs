@@ -3,3 +3,7 @@
 pub mod aggregated_api;
 pub mod logs;
 pub mod metrics;
+
+#[cfg(test)]
+#[path = "../../rendered.rs"]
+mod rendered;

@@ -2,3 +2,7 @@
 
 pub mod backup;
 pub mod volumes;
+
+#[cfg(test)]
+#[path = "../../rendered.rs"]
+mod rendered;

@@ -279,3 +279,17 @@ fn remove(path: &str) -> Result<()> {
         result => result.with_context(|| format!("failed to delete {path}")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_renders_the_config_of_a_member() {
+        let config: Config =
+            serde_json::from_str(&crate::rendered::live_file("etcd", "member.json")).unwrap();
+        assert_eq!(config.name, "masters-1");
+        assert_eq!(config.masters, [config.address]);
+        assert!(!config.is_leaving);
+    }
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use castrum_model::https::Https;
 use castrum_model::names::Digest;
 use http_body_util::BodyExt as _;
 use instant_acme::{
@@ -19,7 +20,7 @@ use kube::api::{DeleteParams, Patch, PatchParams};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::config::{CHALLENGE_PATH, Challenge, SERVER_ANNOTATION, Settings};
+use super::config::{CHALLENGE_PATH, Challenge, SERVER_ANNOTATION};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(Duration::from_secs(90));
@@ -81,7 +82,7 @@ fn is_account_lost(problem: &Problem) -> bool {
 
 /// The client for one order.
 pub(super) struct Session<'a> {
-    pub settings: &'a Settings,
+    pub settings: &'a Https,
     pub secrets: &'a Api<Secret>,
     pub retry_after: watch::Sender<Option<Timestamp>>,
 }
@@ -98,7 +99,7 @@ impl Session<'_> {
 
     /// Reads the account from the Secret `name`, or else registers one.
     async fn account(&self, name: &str) -> Result<Account> {
-        let Settings { email, server, ca_certificates } = self.settings;
+        let Https { email, server, ca_certificates } = self.settings;
         let roots = reqwest::Certificate::from_pem_bundle(ca_certificates.join("\n").as_bytes())?;
         let client = reqwest::Client::builder().tls_certs_merge(roots).timeout(REQUEST_TIMEOUT).build()?;
         let builder =

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use castrum_kube_api::https::CONFIG_MAP;
+use castrum_model::https::Https;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -24,17 +25,7 @@ pub struct Config {
     pub node: String,
     /// The address at which Traefik reaches this master.
     pub address: String,
-    pub settings: Option<Settings>,
-}
-
-/// The blueprint's `https` section.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Settings {
-    pub email: String,
-    pub server: String,
-    /// PEM. Trusted in addition to the system's CAs.
-    pub ca_certificates: Vec<String>,
+    pub settings: Option<Https>,
 }
 
 /// An admitted host that has no valid certificate of its own, and does not opt out.
@@ -51,7 +42,7 @@ pub struct Host {
 
 /// The work for the gateway that orders.
 pub struct Desired {
-    pub settings: Settings,
+    pub settings: Https,
     pub hosts: Vec<Host>,
     /// The Secrets with an expired certificate that no host uses.
     pub obsolete: Vec<String>,

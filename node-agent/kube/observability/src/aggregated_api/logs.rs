@@ -156,4 +156,11 @@ mod tests {
         assert_eq!(combine(vec![down(), down()], 1).unwrap_err().code, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(combine(vec![down(), Err(invalid)], 1).unwrap_err().code, StatusCode::BAD_REQUEST);
     }
+
+    #[test]
+    fn stack_renders_the_addresses_of_the_log_servers() {
+        let text = crate::rendered::live_file("observability-api", "log-servers.json");
+        let servers: BTreeMap<String, IpAddr> = serde_json::from_str(&text).unwrap();
+        assert_eq!(servers["masters-1"], IpAddr::from([192, 0, 2, 1]));
+    }
 }

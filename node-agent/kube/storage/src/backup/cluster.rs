@@ -199,3 +199,16 @@ impl Cluster {
 fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_renders_the_config_of_the_controller() {
+        let config: Config =
+            serde_json::from_str(&crate::rendered::live_file("backup", "config.json")).unwrap();
+        assert!(config.settings.is_some());
+        assert_eq!((config.masters.len(), config.components.len()), (1, 1));
+    }
+}
