@@ -1,7 +1,7 @@
 //! Explains which Ingresses, load balancers and network policies the platform refuses, and which hosts lack a certificate.
 //! Each refusal harms only its own namespace, so it is a warning and no problem of the cluster's health.
 //!
-//! Admission verifies only changes, so this also reports the Nodes and aliases that were forged before a policy existed.
+//! Admission verifies only changes, so this also reports the Nodes that were forged before a policy existed.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
-use crate::{Error, security};
+use crate::Error;
 
 const INGRESS: &str = KubernetesComponent::IngressGateway.as_str();
 const LOAD_BALANCER: &str = KubernetesComponent::LoadBalancerPorts.as_str();
@@ -37,10 +37,13 @@ pub struct Refusal {
     text: String,
 }
 
-/// The refusals of the cluster's objects. They follow this version's rules, even if the controllers are still older.
+/// The refusals of the cluster's objects. Those of Ingresses are the gateway's verdicts.
 pub async fn in_cluster(client: &Client) -> Result<Vec<Refusal>, Error> {
-    let mut refusals =
-        evaluate(client.all::<Ingress>().list_all().await?, &client.all::<Service>().list_all().await?);
+    let verdicts = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(ingress::PROBLEMS_NAME).await?;
+    let warnings = ingress::recorded_warnings(verdicts.unwrap_or_default());
+    let mut refusals: Vec<_> =
+        warnings.map(|(namespace, text)| Refusal { component: INGRESS, namespace, text }).collect();
+    refusals.extend(client.all().list_all().await?.iter().filter_map(refused_load_balancer));
 
     let record = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(POLICY_REFUSALS).await?;
     let recorded = record.and_then(|record| record.data).unwrap_or_default();
@@ -89,20 +92,20 @@ fn forgery(node: &Node, machines: &BTreeMap<&str, String>) -> Option<String> {
     )))
 }
 
-/// Repeats the admission policy `castrum-dns-wildcards`.
-fn wildcard_alias(service: &Service) -> Option<Refusal> {
-    let target = service.spec.as_ref()?.external_name.as_ref()?;
-    let mut labels = target.trim_end_matches('.').strip_suffix(".cluster.local")?.split('.');
-    labels.any(|label| label == "any").then(|| Refusal {
-        component: security::COMPONENT,
-        namespace: service.namespace_name().to_owned(),
-        text: format!("Service/{} is an alias of the DNS wildcard {target}: delete it", service.name()),
-    })
-}
-
-/// The refusals of the objects of a release in `namespace`.
+/// Predicts the refusals of the objects of a release in `namespace`, which no controller has seen yet.
 pub(super) fn in_manifest(objects: &[Value], namespace: &str) -> Vec<Refusal> {
-    evaluate(of_kind(objects, namespace), &of_kind(objects, namespace))
+    let services: Vec<Service> = of_kind(objects, namespace);
+    let service_rules = services
+        .iter()
+        .filter_map(|service| {
+            Some(((service.namespace(), service.name_any()), AccessRule::find(&service.metadata)?))
+        })
+        .collect();
+
+    let ingresses = of_kind::<Ingress>(objects, namespace).into_iter().filter(ingress::is_built_in);
+    let refused = ingresses
+        .filter_map(|object| Some(refuse(INGRESS, &object, &ingress::refusal(&object, &service_rules)?)));
+    refused.chain(services.iter().filter_map(refused_load_balancer)).collect()
 }
 
 fn of_kind<K: Resource<DynamicType = ()> + DeserializeOwned>(objects: &[Value], namespace: &str) -> Vec<K> {
@@ -114,28 +117,9 @@ fn of_kind<K: Resource<DynamicType = ()> + DeserializeOwned>(objects: &[Value], 
     typed
 }
 
-fn evaluate(mut ingresses: Vec<Ingress>, services: &[Service]) -> Vec<Refusal> {
-    ingresses.retain(ingress::is_built_in);
-    let service_rules = services
-        .iter()
-        .filter_map(|service| {
-            Some(((service.namespace(), service.name_any()), AccessRule::find(&service.metadata)?))
-        })
-        .collect();
-
-    let mut refusals: Vec<_> = services.iter().filter_map(wildcard_alias).collect();
-    let claims: Vec<_> = ingresses.iter().flat_map(ingress::host_claims).collect();
-    for namespace in ingress::oversized_namespaces(&claims) {
-        refusals.push(Refusal { component: INGRESS, namespace, text: ingress::OVERSIZED.to_owned() });
-    }
-    for object in &ingresses {
-        refusals
-            .extend(ingress::refusal(object, &service_rules).map(|cause| refuse(INGRESS, object, &cause)));
-    }
-    for service in services.iter().filter(|service| uses_built_in_load_balancer(service)) {
-        refusals.extend(load_balancer_refusal(service).map(|cause| refuse(LOAD_BALANCER, service, &cause)));
-    }
-    refusals
+fn refused_load_balancer(service: &Service) -> Option<Refusal> {
+    let cause = load_balancer_refusal(service)?;
+    uses_built_in_load_balancer(service).then(|| refuse(LOAD_BALANCER, service, &cause))
 }
 
 fn refuse<K: Resource<DynamicType = ()>>(component: &'static str, object: &K, cause: &str) -> Refusal {

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use castrum_kube_api::hosts::{ANY_HOST, Owners};
-use castrum_kube_api::ingress::{HostClaim, oversized_namespaces};
 use itertools::Itertools;
 use serde::Deserialize;
 
 use crate::closed_paths::ALL_PATHS;
+use crate::limits::{HostClaim, oversized_namespaces};
 use crate::route::{PUBLIC_ENTRY_POINTS, Rank, Route};
 
 /// The hosts that the blueprint gives to namespaces. Here, a wildcard covers names of any depth.

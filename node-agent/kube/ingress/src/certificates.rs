@@ -10,7 +10,6 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_kube_api::hosts::Owners;
-use castrum_kube_api::ingress::{MAX_RECORDED_BYTES, recorded_bytes};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -25,6 +24,7 @@ use x509_parser::extensions::GeneralName;
 use crate::admission::Hosts;
 use crate::collections::{Item, Key, identity};
 use crate::https::config::SERVER_ANNOTATION;
+use crate::limits::{MAX_RECORDED_BYTES, recorded_bytes};
 
 #[derive(PartialEq)]
 pub struct Certificate {

@@ -322,13 +322,13 @@ impl<'a> Reader<'a> {
 #[cfg(test)]
 pub mod tests {
     use castrum_kube_api::hosts::Owners;
-    use castrum_kube_api::ingress::host_claims;
     use castrum_kube_runtime::api::from_yaml;
 
     use super::*;
     use crate::admission::{Hosts, Reserved};
     use crate::backends::tests::backends;
     use crate::closed_paths::{AMBIGUOUS_PATHS, TRAVERSALS};
+    use crate::limits::host_claims;
     use crate::middlewares::Middlewares;
     use crate::middlewares::tests::declare;
 

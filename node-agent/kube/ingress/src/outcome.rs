@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, Owners, RECORD_NAME};
-use castrum_kube_api::ingress::{PROBLEMS_NAME, problem_key, recorded_bytes};
+use castrum_kube_api::ingress::{PROBLEMS_NAME, WARNING_KIND, problem_key};
 use castrum_kube_runtime::api::{self, SYSTEM_NAMESPACE, ignore_race};
 use castrum_kube_runtime::events::{MAX_WARNINGS, Warnings};
 use castrum_kube_runtime::public_agents::Address;
@@ -21,6 +21,7 @@ use kube::{Api, Client, Resource};
 use crate::collections::Key;
 use crate::gateway_api::attachment::Gateways;
 use crate::gateway_api::status;
+use crate::limits::{OVERSIZED, recorded_bytes};
 use crate::review::{Problem, Reason, Review, Source};
 
 /// The API refuses a `ConfigMap` of more than 1 MiB.
@@ -98,16 +99,55 @@ async fn report(
     }
 }
 
-/// The problem that makes a release unhealthy. The CLI itself judges certificates, and the refused rules of
-/// an Ingress, of which it only warns.
-fn fault(review: &Review) -> Option<&Problem> {
-    review.problems.iter().find(|problem| match problem.reason {
+/// The key and the note of the problem that makes a release unhealthy. The CLI itself judges certificates.
+fn fault(review: &Review) -> Option<(String, String)> {
+    let Problem { note, .. } = review.problems.iter().find(|problem| match problem.reason {
         Reason::RuleRefused => !matches!(review.source, Source::Ingress(_)),
         Reason::NotAttached | Reason::HostRefused | Reason::MiddlewareRefused | Reason::BackendUnusable => {
             true
         }
         Reason::CertificateUnusable | Reason::SettingIgnored => false,
-    })
+    })?;
+    Some((problem_key(review.source.kind(), review.source.metadata().name.as_deref()?), note.clone()))
+}
+
+/// The key and the text of the warning about a refused Ingress. All routes of an oversized namespace share one key.
+fn warning(review: &Review) -> Option<(String, String)> {
+    let Problem { note, .. } =
+        review.problems.iter().find(|problem| problem.reason == Reason::RuleRefused)?;
+    if note == OVERSIZED {
+        return Some((WARNING_KIND.to_owned(), note.clone()));
+    }
+
+    let Source::Ingress(ingress) = &review.source else { return None };
+    let name = ingress.metadata.name.as_deref()?;
+    Some((problem_key(WARNING_KIND, name), format!("Ingress/{name} is not served, because {note}")))
+}
+
+/// The content of [`PROBLEMS_NAME`]. Warnings never displace a namespace's faults. A full record omits the namespaces with
+/// the most problems.
+fn problems_by_namespace(reviews: &[Review]) -> BTreeMap<String, String> {
+    let mut by_namespace: BTreeMap<&String, BTreeMap<String, String>> = BTreeMap::new();
+    for (entry, review) in [fault, warning].into_iter().cartesian_product(reviews) {
+        let Some((key, text)) = entry(review) else { continue };
+        let problems = by_namespace.entry(&review.namespace).or_default();
+        if problems.len() < MAX_RECORDED_PROBLEMS {
+            problems.insert(key, text);
+        }
+    }
+
+    let entries = by_namespace
+        .into_iter()
+        .map(|(namespace, problems)| (namespace, serde_json::json!(problems).to_string()));
+    let mut data = BTreeMap::new();
+    let mut total = 0;
+    for (namespace, text) in entries.sorted_by_key(|(_, text)| text.len()) {
+        total += namespace.len() + text.len();
+        if total <= MAX_RECORD_BYTES {
+            data.insert(namespace.clone(), text);
+        }
+    }
+    data
 }
 
 /// The decisions of one pass.
@@ -141,34 +181,6 @@ impl Outcome {
         replace_changed(client, RECORD_NAME, record, &updated).await
     }
 
-    /// If the record is full, it omits the namespaces with the most problems.
-    async fn record_problems(&self, client: &Client, record: &ConfigMap) -> Result<()> {
-        let mut by_namespace: BTreeMap<&String, BTreeMap<String, &String>> = BTreeMap::new();
-        for review in &self.reviews {
-            let Some(Problem { note, .. }) = fault(review) else { continue };
-            let name = review.source.metadata().name.as_deref().unwrap_or_default();
-            let problems = by_namespace.entry(&review.namespace).or_default();
-            if problems.len() < MAX_RECORDED_PROBLEMS {
-                problems.insert(problem_key(review.source.kind(), name), note);
-            }
-        }
-
-        let entries = by_namespace
-            .into_iter()
-            .map(|(namespace, problems)| (namespace, serde_json::json!(problems).to_string()));
-        let mut data = BTreeMap::new();
-        let mut total = 0;
-        for (namespace, text) in entries.sorted_by_key(|(_, text)| text.len()) {
-            total += namespace.len() + text.len();
-            if total <= MAX_RECORD_BYTES {
-                data.insert(namespace.clone(), text);
-            }
-        }
-
-        let updated = ConfigMap { data: (!data.is_empty()).then_some(data), ..record.clone() };
-        replace_changed(client, PROBLEMS_NAME, record, &updated).await
-    }
-
     pub async fn write(&self, client: &Client, events: &Warnings, addresses: &[Address]) {
         if let Some(record) = &self.owners_record
             && let Err(error) = self.record_owners(client, events, record).await
@@ -177,14 +189,18 @@ impl Outcome {
         }
 
         // Without public agents, another controller may serve the Ingresses.
+        let reviews = if addresses.is_empty() { &[] } else { self.reviews.as_slice() };
+        if let Some(record) = &self.problems_record {
+            let data = problems_by_namespace(reviews);
+            let updated = ConfigMap { data: (!data.is_empty()).then_some(data), ..record.clone() };
+            if let Err(error) = replace_changed(client, PROBLEMS_NAME, record, &updated).await {
+                events.send(record, "UpdateFailed", describe(&error)).await;
+            }
+        }
         if addresses.is_empty() {
             return;
         }
-        if let Some(record) = &self.problems_record
-            && let Err(error) = self.record_problems(client, record).await
-        {
-            events.send(record, "UpdateFailed", describe(&error)).await;
-        }
+
         if let Some(gateways) = &self.gateways
             && let Err(error) = gateways.write_defaults(client).await
         {
@@ -223,7 +239,36 @@ impl Outcome {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use castrum_kube_api::ingress::{recorded_problem, recorded_warnings};
+
     use super::*;
+
+    #[test]
+    fn refused_ingress_is_recorded_as_a_warning_and_not_as_a_fault() {
+        let reviews = [
+            ("big", "a", Reason::RuleRefused, OVERSIZED),
+            ("big", "b", Reason::RuleRefused, OVERSIZED),
+            ("shop", "admin", Reason::RuleRefused, "it has a rule"),
+            ("shop", "thief", Reason::HostRefused, "the host is taken"),
+        ]
+        .map(|(namespace, name, reason, note)| {
+            let ingress = api::from_yaml(&format!("metadata: {{namespace: {namespace}, name: {name}}}"));
+            let mut review = Review::new(Source::Ingress(Arc::new(ingress)));
+            review.report(reason, note);
+            review
+        });
+        let record = ConfigMap { data: Some(problems_by_namespace(&reviews)), ..ConfigMap::default() };
+
+        assert_eq!(recorded_problem(&record, "shop", "Ingress/admin"), None);
+        assert_eq!(recorded_problem(&record, "shop", "Ingress/thief").unwrap(), "the host is taken");
+        let expected = [("big", OVERSIZED), ("shop", "Ingress/admin is not served, because it has a rule")];
+        assert_eq!(
+            recorded_warnings(record).collect_vec(),
+            expected.map(|(namespace, text)| (namespace.to_owned(), text.to_owned()))
+        );
+    }
 
     #[test]
     fn full_record_omits_only_the_largest_namespace() {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use castrum_kube_api::access_rules::ServiceRules;
-use castrum_kube_api::ingress::OVERSIZED;
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::api::ObjectMeta;
 
@@ -13,6 +12,7 @@ use crate::backends::{Backends, ServiceRef};
 use crate::collections::Key;
 use crate::gateway_api::attachment::AttachedRoute;
 use crate::gateway_api::types::Gateway;
+use crate::limits::OVERSIZED;
 use crate::middlewares::Middlewares;
 use crate::route::Route;
 

@@ -84,7 +84,9 @@ pub fn protected_path_is_closed_and_reported(world: &TestCluster) {
 
     // The refused Ingress stays until the cluster is destroyed.
     annotate(&format!("{ALLOW_LIST}=192.0.2.0/24 {PASSWORD}=basic"));
-    assert!(reported_refusals(world).contains("namespace guarded: Ingress/admin is not served"));
+    let warning = "namespace guarded: Ingress/admin is not served";
+    await_status_warning(world, warning, true);
+    assert!(reported_refusals(world).contains(warning));
     run_every_command(world, BACKUPS);
     assert!(get("/admin").is_err_and(|error| error.contains("404")));
 }

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_kube_api::hosts::ANY_HOST;
-use castrum_kube_api::ingress::{HostClaim, path_weight};
 use castrum_kube_runtime::api::SYSTEM_NAMESPACE;
 use kube::ResourceExt as _;
 use kube::core::{Selector, SelectorExt as _};
 
 use super::types::{self, GROUP, Gateway, GatewayClass, HttpRoute, Listener, Reference};
 use crate::collections::Key;
+use crate::limits::{HostClaim, path_weight};
 use crate::review::{Reason, Review, Source};
 use crate::route::{HTTP, HTTPS};
 

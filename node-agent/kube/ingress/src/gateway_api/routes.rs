@@ -185,13 +185,13 @@ fn rank(matched: &Match) -> Rank {
 #[cfg(test)]
 mod tests {
     use castrum_kube_api::hosts::Owners;
-    use castrum_kube_api::ingress::oversized_namespaces;
     use castrum_kube_runtime::api::from_yaml;
 
     use super::*;
     use crate::admission::{Hosts, Reserved};
     use crate::gateway_api::attachment::{Gateways, Namespaces};
     use crate::ingresses::tests::with_references;
+    use crate::limits::oversized_namespaces;
 
     /// Reviews a route of the namespace `shop`. The namespace `bank` owns `bank.a.test`.
     fn reviewed(listener: &str, spec: &str) -> Review {
