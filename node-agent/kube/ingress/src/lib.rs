@@ -14,6 +14,7 @@ mod custom;
 mod gateway_api;
 mod https;
 mod ingresses;
+mod limits;
 mod middlewares;
 mod outcome;
 mod review;
@@ -21,12 +22,16 @@ mod route;
 mod traefik;
 mod traefik_objects;
 
+#[cfg(test)]
+#[path = "../../rendered.rs"]
+mod rendered;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Result;
 use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, RECORD_NAME, recorded_owners};
-use castrum_kube_api::ingress::{PROBLEMS_NAME, host_claims, is_built_in};
+use castrum_kube_api::ingress::{PROBLEMS_NAME, is_built_in};
 use castrum_kube_runtime::api::{self, SYSTEM_NAMESPACE};
 use castrum_kube_runtime::controller::{Cache, Controller, RESYNC};
 use castrum_kube_runtime::events::Warnings;
@@ -49,6 +54,7 @@ use gateway_api::attachment::{Gateways, Namespaces};
 use gateway_api::types::{Gateway, GatewayClass, HttpRoute};
 use https::config::{self, Challenge};
 use https::routes::{Admitted, ChallengeRoutes};
+use limits::host_claims;
 use middlewares::{Declared, Middlewares, Passwords};
 use outcome::Outcome;
 use review::{Problem, Reason, References, Review};
@@ -306,5 +312,25 @@ pub async fn run(args: Args) -> Result<()> {
         result = https::orders::run(&client, &args, updates) => result,
         result = https::answer_challenges(caches.challenges.clone()) => result,
         result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_renders_the_files_of_the_gateway() {
+        let file = |name| rendered::live_file("ingress-gateway", name);
+
+        let https: config::Config = serde_json::from_str(&file("https.json")).unwrap();
+        assert_eq!((https.node.as_str(), https.address.as_str()), ("masters-1", "192.0.2.1"));
+        assert_eq!(https.settings.unwrap().email, "ops@example.org");
+
+        let grants: Grants = serde_json::from_str(&file("grants.json")).unwrap();
+        assert!(grants.auth_addresses.is_empty());
+
+        let public_agents: Settings = api::from_yaml(&file("public-agents.yaml"));
+        assert_eq!(public_agents.nodes["agents-1"], "192.0.2.2");
     }
 }
