@@ -17,7 +17,7 @@ use castrum_planner::wireguard::TunnelChange;
 use castrum_project::version_notes::VersionNote;
 
 /// A `cause` is the summary of an error. A `sentence` comes from the crate that has judged the objects or ports.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub enum PlanFinding {
     Version(VersionNote),
     /// The lock file at this path pins other versions than the last `apply` used.

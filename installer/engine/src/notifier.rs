@@ -52,7 +52,7 @@ impl<'a> FindingCollector<'a> {
     }
 
     pub(crate) fn take(&self) -> Vec<PlanFinding> {
-        std::mem::take(&mut self.findings.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.findings.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

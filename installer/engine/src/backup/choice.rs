@@ -36,7 +36,7 @@ pub(crate) fn choice_findings(
     choices: &[(BackupSubject, Choice<'_>)],
 ) -> Vec<PlanFinding> {
     let mut findings = Vec::new();
-    let mut named = Vec::new();
+    let mut named: Vec<&Backup> = Vec::new();
     for (subject, choice) in choices {
         findings.extend(passed_over(listing, subject, choice.best()));
         findings.extend(namesake(listing, subject));
