@@ -8,7 +8,7 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 
 use crate::access::deadline::within;
-use crate::backup::choice::defect_warning;
+use crate::backup::choice::defect;
 use crate::backup::preconditions::{has_controller, refuse_during_restore};
 use crate::backup::runner::{BackupRunner, Selection};
 use crate::change::frontend::Frontend;
@@ -42,8 +42,8 @@ pub(super) async fn take(context: &Context, frontend: &dyn Frontend) -> Result<(
         let outcomes = runner.until_cancelled(&frontend.cancellation(), create).await?;
         let backups = outcomes.into_result("failed to back up some data")?;
 
-        let defects: String = backups.iter().map(defect_warning).collect();
-        frontend.note(&defects);
+        let defects: Vec<_> = backups.iter().filter_map(defect).collect();
+        frontend.show(&defects);
         if defects.is_empty() { Ok(()) } else { Err(Error::refused("some backups may be inconsistent")) }
     };
     work.await.map_err(|error: Error| {
