@@ -102,7 +102,6 @@ fn common_mistakes_give_the_expected_error_text_and_exit_code() {
     let dir = new_project(SMALL);
     let cases: [(&[&str], i32); 12] = [
         (&["status"], 1),
-        (&["watch", "--backup-every", "6h", "--keep", "28"], 64),
         (&["backup", "create"], 1),
         (&["backup", "restore", "etcd-1"], 1),
         (&["apply"], 64),

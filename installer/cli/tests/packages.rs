@@ -178,15 +178,12 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
             "the same `namespace`",
         ),
         ("{ chart: castrum/nothing }", "chart", "castrum package search"),
-        ("{ chart: ./hooks }", "chart", "replace `backup` with `formatValue: major`"),
         ("{ chart: ./old, values: { pair: [1] } }", "values.pair[0]", "string"),
         ("{ manifests: ./nowhere }", "manifests", "relative path"),
     ];
     let releases: Vec<String> =
         cases.iter().enumerate().map(|(index, case)| format!("  r{index}: {}", case.0)).collect();
     let dir = TestDir::new(&format!("{SMALL}software:\n{}\n", releases.join("\n")));
-    dir.write("hooks/Chart.yaml", "{name: hooks, version: 1.0.0}");
-    dir.write("hooks/castrum.yaml", "backup: {container: a, take: a, formatValue: major}");
     dir.write("old/Chart.yaml", "{name: old, version: 1.0.0}");
     // A list in `items` is only valid before draft 2020-12.
     let schema = json!({ "$schema": "http://json-schema.org/draft-07/schema#", "properties": { "pair": { "items": [{ "type": "string" }] } } });

@@ -290,7 +290,7 @@ fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
     let cluster = TestDir(tempfile::tempdir().expect("a directory"));
     let lock = serde_json::json!({
         "format_version": 3,
-        "state": { "applied_infrastructure": { "site rack1": {} } },
+        "state": { "applied_infrastructure": { "backup": {}, "site rack1": {} } },
         "pins": {
             "cluster_id": "0123456789ab", "cluster_name": "small",
             "sites": { "rack1": { "provider": "ssh", "hosts": { "masters-1": { "address": "127.0.0.1", "port": 1 } } } }
