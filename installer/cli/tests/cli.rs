@@ -100,7 +100,7 @@ fn invalid_blueprint_reports_every_error_with_its_position() {
 #[test]
 fn common_mistakes_give_the_expected_error_text_and_exit_code() {
     let dir = new_project(SMALL);
-    let cases: [(&[&str], i32); 12] = [
+    let cases: [(&[&str], i32); 11] = [
         (&["status"], 1),
         (&["backup", "create"], 1),
         (&["backup", "restore", "etcd-1"], 1),
