@@ -9,6 +9,7 @@
 
 #![no_main]
 
+extern crate self as castrum_artifacts;
 extern crate self as castrum_pki;
 extern crate self as rcgen;
 extern crate self as russh;
