@@ -127,6 +127,18 @@ const CLASSES: &[Class] = &[
         fix: None,
     },
     Class {
+        markers: &["SecondLevelDomainForbidden", "PathStyleDomainForbidden"],
+        kind: Refused,
+        cause: "the store refuses path-style URLs",
+        fix: Some("allow path-style URLs in the store, or choose a store from docs/guides/buckets.md"),
+    },
+    Class {
+        markers: &["must be made to API port"],
+        kind: Refused,
+        cause: "this is the port of the store's web console",
+        fix: Some("set `endpoint` to the port of its S3 API, which is 9000 by default"),
+    },
+    Class {
         markers: &["code: 400"],
         kind: Refused,
         cause: "the store refused the request",
@@ -153,6 +165,18 @@ const CLASSES: &[Class] = &[
         kind: Unreachable,
         cause: "no credentials were found in the environment",
         fix: Some("provide credentials as in docs/guides/state.md"),
+    },
+    Class {
+        markers: &["Connection refused"],
+        kind: Unreachable,
+        cause: "connection failed, because nothing listens on that port",
+        fix: None,
+    },
+    Class {
+        markers: &["InvalidContentType"],
+        kind: Unreachable,
+        cause: "connection failed, because that port does not serve HTTPS",
+        fix: None,
     },
 ];
 
@@ -213,4 +237,22 @@ fn store_answer(error: &Error) -> Option<String> {
         Some(quote) => format!("HTTP {status}, {quote}"),
         None => format!("HTTP {status}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_endpoint_is_not_blamed_on_the_credential() {
+        for (text, cause) in [
+            ("status code: 403 Forbidden: <Code>SecondLevelDomainForbidden</Code>", "path-style"),
+            ("status code: 400 Bad Request: S3 API Requests must be made to API port.", "web console"),
+            ("tcp connect error: Connection refused (os error 111)", "nothing listens"),
+            ("received corrupt message of type InvalidContentType", "does not serve HTTPS"),
+        ] {
+            let error = BucketError::from(&Error::Generic { store: "S3", source: text.into() });
+            assert!(error.cause.contains(cause), "{text}: {error:?}");
+        }
+    }
 }

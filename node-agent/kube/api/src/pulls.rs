@@ -33,7 +33,7 @@ impl fmt::Display for RefusedPull {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} refused the pull: check the image's name, and set that registry's login in \
+            "{} refused the pull: check the image's name, and set the login of that registry or its mirror in \
              `stack.settings.containerd.registryCredentials`",
             self.registry
         )
