@@ -104,7 +104,8 @@ impl<'a> CheckedPlan<'a> {
             request = Confirmation::Implied("This verifies the cluster.");
         }
         for (component, difference) in irreversible_differences(&report.changes) {
-            let (component, difference) = (component.clone(), difference.clone());
+            let component = component.clone();
+            let difference = difference.clone();
             frontend.show(&[PlanFinding::IrreversibleChange { component, difference }]);
         }
 
