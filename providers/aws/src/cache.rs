@@ -7,8 +7,7 @@ use castrum_kit::Resources as _;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::Failure;
 
-use crate::cloud::Aws;
-use crate::images::RootVolume;
+use crate::client::Aws;
 
 #[derive(Default)]
 pub(crate) struct Cache {
@@ -24,6 +23,14 @@ pub(crate) struct Cache {
     pub(crate) unlisted_tokens: BTreeMap<String, Instant>,
     /// The root volume of each image.
     pub(crate) root_volumes: BTreeMap<String, RootVolume>,
+}
+
+/// The root disk of an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RootVolume {
+    pub(crate) device: String,
+    /// The size of the image's root volume in GiB. An instance's root disk cannot be smaller.
+    pub(crate) gib: i32,
 }
 
 impl Aws {

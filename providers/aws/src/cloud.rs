@@ -1,11 +1,11 @@
-//! The AWS account and region: API clients, identity, zones and instance types.
+//! The AWS account and region: identity, zones and instance types.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use async_trait::async_trait;
 use aws_config::Region;
-use aws_sdk_ec2::types::{ArchitectureType, InstanceTypeInfo, LocationType, Subnet};
+use aws_sdk_ec2::types::{ArchitectureType, InstanceTypeInfo, LocationType};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use castrum_kit::cidr;
@@ -20,12 +20,12 @@ use castrum_model::settings::SettingProblem;
 use castrum_provider::{Capabilities, Failure, ObservedResource, StorageCredentials};
 use tokio::sync::OnceCell;
 
-use crate::cache::Cache;
+use crate::client::Aws;
 use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::resources::machine;
 use crate::settings::{AwsSettings, Gateways};
-use crate::{images, preflight, quotas, session, settings};
+use crate::{images, preflight, quotas, session, validation};
 
 /// The instance families from which a machine's size selects a type. The first one with a type of that size wins.
 const FAMILIES: [&str; 18] = [
@@ -33,24 +33,7 @@ const FAMILIES: [&str; 18] = [
     "c6g", "m6g", "r6g",
 ];
 
-/// The provider for one AWS site.
-pub(crate) struct Aws {
-    pub(crate) site: Site,
-    pub(crate) settings: AwsSettings,
-    pub(crate) ec2: aws_sdk_ec2::Client,
-    pub(crate) elb: aws_sdk_elasticloadbalancingv2::Client,
-    sts: aws_sdk_sts::Client,
-    /// The subnets of the site's existing VPC.
-    pub(crate) existing_subnets: OnceCell<Vec<Subnet>>,
-    instance_types: OnceCell<Vec<MachineType>>,
-    cache: Mutex<Cache>,
-}
-
 impl Aws {
-    pub(crate) fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn list_instance_types(&self) -> Result<Vec<MachineType>, Failure> {
         let pages = self.ec2.describe_instance_types().into_paginator().items().send();
         let found = pages.try_collect().await.classify("DescribeInstanceTypes")?;
@@ -89,7 +72,7 @@ impl Cloud for Aws {
     const NETWORK_SETTINGS: &'static [&'static str] = &["gateways"];
 
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
-        settings::validate(settings, zones)
+        validation::validate(settings, zones)
     }
 
     fn quotas() -> &'static [PublishedQuota] {

@@ -7,10 +7,10 @@ use castrum_kit::labels::Labels;
 use castrum_model::names::Role;
 use castrum_provider::Failure;
 
-use crate::cloud::Aws;
+use crate::client::Aws;
+use crate::labels::INSTANCE;
 use crate::list::{Listing, OwnedObject, Scope, filter};
 use crate::resources::firewall::Members;
-use crate::resources::machine::INSTANCE;
 use crate::resources::network::{PRIVATE_SUBNET, PUBLIC_SUBNET};
 
 /// The controller refuses to start on an instance that has two tags with this prefix.

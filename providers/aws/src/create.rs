@@ -7,7 +7,7 @@ use castrum_kit::wait::Backoff;
 use castrum_model::names::{Digest, ResourcePath};
 use castrum_provider::{Failure, idempotency_key};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::not_listed;
 use crate::list::{Listing, OwnedObject};
 

@@ -5,18 +5,11 @@ use castrum_kit::images::vendor_image;
 use castrum_model::os::{Architecture, RELEASE};
 use castrum_provider::{Failure, MachineSpec};
 
-use crate::cloud::Aws;
+use crate::cache::RootVolume;
+use crate::client::Aws;
 use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::settings::ImageName;
-
-/// The root disk of an image.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RootVolume {
-    pub(crate) device: String,
-    /// The size of the image's root volume in GiB. An instance's root disk cannot be smaller.
-    pub(crate) gib: i32,
-}
 
 /// The newest AMI that matches the site's `image` setting, or else the newest official one of `release`.
 pub(crate) async fn find(aws: &Aws, release: &str, architecture: Architecture) -> Result<String, Failure> {

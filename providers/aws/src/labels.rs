@@ -6,7 +6,7 @@ use castrum_kit::status::StatusBuilder;
 use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, EnsureRequest, Failure, RESOURCE_LABEL};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::SdkResult;
 use crate::list::OwnedObject;
 
@@ -14,6 +14,8 @@ use crate::list::OwnedObject;
 const SPEC: &str = "castrum-spec";
 /// Identifies one AWS object within a resource that consists of several.
 pub(crate) const PART: &str = "castrum-part";
+/// The value of [`PART`] for the instance of a machine.
+pub(crate) const INSTANCE: &str = "instance";
 /// Records the applied configuration, for drift detection.
 const STATE: &str = "castrum-state";
 /// The object's own AWS ID. A copy inherits the tag but gets a new ID, which shows that Castrum did not create it.

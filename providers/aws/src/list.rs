@@ -5,14 +5,12 @@ use aws_sdk_ec2::types::{
     NatGatewayState, NetworkInterface, RouteTable, SecurityGroup, Subnet, Tag, Volume, VolumeState, Vpc,
 };
 use castrum_kit::failure::Dependent;
-use castrum_model::names::ResourcePath;
+use castrum_model::names::{ClusterId, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, Failure, RESOURCE_LABEL};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::SdkResult;
-use crate::labels::{OwnerTags, PART, from_ec2_tags};
-use crate::resources::load_balancer::list::name_prefix;
-use crate::resources::machine::INSTANCE;
+use crate::labels::{INSTANCE, OwnerTags, PART, from_ec2_tags};
 
 /// The result of listing one type of AWS object.
 pub(crate) type Listing<T> = Result<Vec<OwnedObject<T>>, Failure>;
@@ -48,6 +46,11 @@ impl Scope<'_> {
 /// A filter on one value of one property.
 pub(crate) fn filter(name: &str, value: &str) -> Filter {
     Filter::builder().name(name).values(value).build()
+}
+
+/// The start of the names of the cluster's load balancers and target groups.
+pub(crate) fn name_prefix(cluster: &ClusterId) -> String {
+    format!("c{cluster}-")
 }
 
 /// Defines `$all`, which lists the matching objects of any owner, and `$owned`, which lists the cluster's.

@@ -4,6 +4,7 @@
 //! generated IDs instead of names, listings are eventually consistent, and only some calls have idempotency tokens.
 
 mod cache;
+mod client;
 mod cloud;
 mod controllers;
 mod create;
@@ -16,7 +17,8 @@ mod quotas;
 mod resources;
 mod session;
 mod settings;
+mod validation;
 
 fn main() -> std::process::ExitCode {
-    castrum_kit::run::<cloud::Aws>()
+    castrum_kit::run::<client::Aws>()
 }

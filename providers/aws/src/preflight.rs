@@ -11,7 +11,7 @@ use castrum_kit::preflight::{Demand, Quota};
 use castrum_model::names::ResourceKind;
 use castrum_provider::Failure;
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::{ELASTIC_IP_QUOTA_HINT, SdkResult};
 use crate::list::filter;
 use crate::resources::machine::attachments::device;

@@ -7,11 +7,8 @@ use castrum_kit::quotas::{FEWER_PORTS, FEWER_RULES, PublishedQuota, Usage};
 use castrum_kit::settings::CloudSettings;
 use castrum_provider::SiteLayout;
 
-use crate::resources::firewall::rule_usage;
+use crate::resources::firewall::{RULES_PER_GROUP, rule_usage};
 use crate::resources::load_balancer::listener_count;
-
-/// The default quota for the inbound rules of a security group.
-pub(crate) const RULES_PER_GROUP: usize = 60;
 
 pub(crate) const PUBLISHED: &[PublishedQuota] = &[
     PublishedQuota {

@@ -18,7 +18,7 @@ use castrum_model::names::ResourceKind::{self, Address, Firewall, LoadBalancer, 
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Change, EnsureRequest, Failure, FailureClass, ObservedResource, ResourceSpec};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::list::{Listing, OwnedObject, Scope};
 use crate::resources::machine::attachments::RelatedListings;
 

@@ -8,7 +8,7 @@ use castrum_kit::preflight::{Demand, NewMachine};
 use castrum_model::names::{ResourceKind, Role};
 use castrum_provider::{Failure, FailureClass, NetworkSpec, VolumeSpec};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::{ApiError, SdkResult};
 use crate::resources::address::ADDRESS;
 use crate::resources::firewall::Members;

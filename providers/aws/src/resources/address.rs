@@ -7,7 +7,7 @@ use castrum_kit::status::change_of;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::choose;
 use crate::failure::{NOT_FOUND, SdkResult};
 use crate::labels::pending;

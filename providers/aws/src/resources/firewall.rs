@@ -3,6 +3,7 @@
 //!
 //! AWS limits the rules of a group, and a rule has one source. The shared group lets one rule admit all nodes.
 
+mod members;
 mod rules;
 mod transition;
 
@@ -21,24 +22,19 @@ use castrum_provider::{
 };
 use futures_util::future::join_all;
 
-use crate::cloud::Aws;
+pub(crate) use self::members::Members;
+use crate::client::Aws;
 use crate::create::{all_ok, choose};
 use crate::failure::{NOT_FOUND, SdkResult};
 use crate::labels::{pending, with_state};
 use crate::list::{OwnedObject, Scope};
-use crate::quotas::RULES_PER_GROUP;
 use crate::resources::firewall::rules::{Rule, Rules, Source};
 use crate::resources::firewall::transition::{Step, Transition};
 use crate::resources::machine::attachments::join_group;
 use crate::resources::network::ANY_IPV4;
 
-/// The members of a security group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Members {
-    AllMachines,
-    Machines(Role),
-    Balancer(Role),
-}
+/// The default quota for the inbound rules of a security group.
+pub(crate) const RULES_PER_GROUP: usize = 60;
 
 /// Every node admits all others to its node agent, so the shared group holds that rule. This also frees the room that a
 /// full group needs to change its other rules.
@@ -58,14 +54,6 @@ type Groups = BTreeMap<Members, OwnedObject<SecurityGroup>>;
 impl Members {
     fn all() -> impl Iterator<Item = Self> {
         [MAIN, Self::AllMachines].into_iter().chain(OTHERS)
-    }
-
-    pub(crate) fn part(self) -> String {
-        match self {
-            Self::AllMachines => "shared-group".to_owned(),
-            Self::Machines(role) => format!("{role}-group"),
-            Self::Balancer(role) => format!("{role}-balancer-group"),
-        }
     }
 
     fn find(self, groups: &[OwnedObject<SecurityGroup>]) -> Option<&OwnedObject<SecurityGroup>> {

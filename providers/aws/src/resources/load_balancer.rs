@@ -18,7 +18,7 @@ use castrum_model::network::{Port, Protocol};
 use castrum_provider::{Change, EnsureRequest, Failure, HealthCheck, LoadBalancerSpec, ObservedResource};
 use futures_util::future::join_all;
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::all_ok;
 use crate::failure::{NOT_FOUND, SdkResult, not_listed};
 use crate::labels::with_state;

@@ -12,16 +12,14 @@ use castrum_provider::{
     Change, CloudInstance, EnsureRequest, Failure, MachineSpec, ObservedMachine, ObservedResource, PowerState,
 };
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::{note_stateful_duplicate, require_disposable};
 use crate::failure::{NOT_FOUND, SdkResult, not_listed};
-use crate::labels::with_state;
+use crate::labels::{INSTANCE, with_state};
 use crate::list::{OwnedObject, Scope};
 use crate::resources::machine::attachments::{AttachmentIds, RelatedListings};
 use crate::resources::machine::launch::{launch, launch_failure};
 use crate::resources::volume;
-
-pub(crate) const INSTANCE: &str = "instance";
 
 fn state(instance: &Instance) -> Option<&InstanceStateName> {
     instance.state().and_then(|state| state.name())

@@ -19,7 +19,7 @@ use castrum_provider::{Failure, ObservedResource};
 pub(crate) use build::ensure;
 pub(crate) use delete::remove;
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::choose;
 use crate::labels::OwnerTags;
 use crate::list::{OwnedObject, Scope, filter};

@@ -8,7 +8,7 @@ use castrum_kit::wait::Backoff;
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource, VolumeSpec};
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::{choose, note_stateful_duplicate, require_disposable};
 use crate::failure::{NOT_FOUND, SdkResult, TOKEN_MISMATCH};
 use crate::labels::pending;

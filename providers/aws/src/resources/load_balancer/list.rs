@@ -12,10 +12,10 @@ use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::Failure;
 use futures_util::future::try_join_all;
 
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::{NOT_FOUND, SdkResult};
 use crate::labels::OwnerTags;
-use crate::list::{OwnedObject, Scope};
+use crate::list::{OwnedObject, Scope, name_prefix};
 
 /// The maximum number of ARNs in one `DescribeTags` call.
 const BATCH: usize = 20;
@@ -51,10 +51,6 @@ pub(crate) struct Balancers {
 
 pub(crate) fn elb_tags(tags: &Labels) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(key).value(value).build()).collect()
-}
-
-pub(crate) fn name_prefix(cluster: &ClusterId) -> String {
-    format!("c{cluster}-")
 }
 
 /// The name of a load balancer. It is short enough that target groups can add a port suffix within the limit

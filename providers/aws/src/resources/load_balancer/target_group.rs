@@ -10,7 +10,7 @@ use castrum_provider::{Failure, HealthCheck, HttpCheck};
 
 use super::Forwarding;
 use super::list::elb_tags;
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::SdkResult;
 
 /// How long a deregistered target keeps its connections. The default of 300 would delay every replacement as long.

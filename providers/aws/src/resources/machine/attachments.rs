@@ -11,7 +11,7 @@ use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
 use castrum_provider::{Failure, MachineSpec};
 
 use super::{live, root_volume};
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::failure::SdkResult;
 use crate::labels::with_state;
 use crate::list::{OwnedObject, Scope};

@@ -14,12 +14,12 @@ use castrum_model::names::ResourcePath;
 use castrum_provider::{EnsureRequest, Failure, MachineSpec};
 
 use super::attachments::AttachmentIds;
-use super::{INSTANCE, is_alive, live};
-use crate::cloud::Aws;
+use super::{is_alive, live};
+use crate::client::Aws;
 use crate::create::MAX_TOKEN_ATTEMPTS;
 use crate::failure::{SdkResult, TOKEN_MISMATCH, not_listed};
 use crate::images;
-use crate::labels::{pending, tagged};
+use crate::labels::{INSTANCE, pending, tagged};
 use crate::list::{OwnedObject, Scope};
 use crate::resources::volume::gib;
 

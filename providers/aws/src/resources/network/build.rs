@@ -21,7 +21,7 @@ use super::{
     ANY_IPV4, GATEWAY, Layout, NAT, NAT_ADDRESS, PRIVATE_SUBNET, PRIVATE_TABLE, PUBLIC_SUBNET, PUBLIC_TABLE,
     Parts, VPC, attached_vpc, default_route, is_associated,
 };
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::{MAX_TOKEN_ATTEMPTS, all_ok};
 use crate::failure::{SdkResult, TOKEN_MISMATCH, not_listed, service_failure};
 use crate::labels::{pending, with_state};

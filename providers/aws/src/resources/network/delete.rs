@@ -8,7 +8,7 @@ use castrum_provider::Failure;
 use futures_util::future::join_all;
 
 use super::{Parts, attached_vpc};
-use crate::cloud::Aws;
+use crate::client::Aws;
 use crate::create::all_ok;
 use crate::failure::{NOT_FOUND, SdkResult};
 use crate::list::{OwnedObject, Scope, filter};
