@@ -17,11 +17,14 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use self::backoff::FailedLogin;
 use self::history::{Attempt, History, RATE_LIMIT_WAIT};
+use crate::auth::Auth;
 use crate::error::SshError;
+use crate::host_key::HostKeyPolicy;
 use crate::route::{Hop, Route};
 use crate::runtime::{RUNTIME, detached};
 use crate::session::Session;
 use crate::session::connect::{Link, Login};
+use crate::target::Target;
 
 /// How long the pool keeps a connection that no caller asks for, such as that to a released host.
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
@@ -170,6 +173,18 @@ impl Pool {
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Session {
+    /// Logs in to `target` directly, over a connection that no [`Pool`] shares.
+    pub async fn connect(
+        target: &Target,
+        auth: &Auth,
+        policy: HostKeyPolicy,
+        time_limit: Duration,
+    ) -> Result<Self, SshError> {
+        Pool::default().session(&Route::direct(target.clone(), auth.clone(), policy), time_limit).await
     }
 }
 

@@ -6,6 +6,7 @@ pub(crate) mod shell;
 pub(crate) mod tunnel;
 
 pub(crate) mod connect;
+mod handler;
 mod launch;
 mod proxy;
 mod relay;
@@ -14,22 +15,20 @@ mod stream;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http_body_util::Empty;
+use hyper::client::conn::http2::SendRequest;
 use russh::client::Handle;
 use russh::keys::PublicKey;
 use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::auth::Auth;
 use crate::error::SshError;
-use crate::host_key::HostKeyPolicy;
-use crate::pool::Pool;
 use crate::quote::quote;
-use crate::route::Route;
-use crate::session::channel::Channels;
-use crate::session::connect::{Client, ConnectionInfo, Link, Login};
-use crate::session::relay::Relay;
+use crate::session::handler::{Client, ConnectionInfo};
 use crate::session::stream::AbortOnDrop;
-use crate::target::Target;
 
 /// How long a machine may take to start an interactive shell.
 const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,6 +38,9 @@ const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 #[debug("Session({}@{})", self.0.user, self.0.address)]
 pub struct Session(Arc<Inner>);
 
+/// Opens another connection to the same host, by the same route.
+type LogIn = dyn Fn() -> BoxFuture<'static, Result<Session, SshError>> + Send + Sync;
+
 struct Inner {
     abort: AbortOnDrop,
     handle: Handle<Client>,
@@ -47,11 +49,26 @@ struct Inner {
     address: String,
     user: String,
     host_key: PublicKey,
-    /// How the connection was made, so that another one like it can be.
-    login: Login,
+    /// Whether another session carries the connection: that to a jump host or a bastion.
+    is_indirect: bool,
+    log_in_again: Box<LogIn>,
     /// Locked while a channel for a command is requested, so that commands take turns.
     channels: AsyncMutex<Channels>,
     relay: AsyncMutex<Weak<Relay>>,
+}
+
+/// What a session has learned about its server's limit on channels for commands (`MaxSessions`).
+#[derive(Default)]
+struct Channels {
+    has_opened: bool,
+    /// The connection for commands that this one has no room for.
+    overflow: Option<Session>,
+}
+
+/// A running relay. Dropping it ends the command.
+pub(crate) struct Relay {
+    requests: SendRequest<Empty<Bytes>>,
+    _tasks: JoinSet<()>,
 }
 
 /// Sessions are equal if they share their connection.
@@ -62,16 +79,6 @@ impl PartialEq for Session {
 }
 
 impl Session {
-    /// Logs in to `target` directly, over a connection that no [`Pool`] shares.
-    pub async fn connect(
-        target: &Target,
-        auth: &Auth,
-        policy: HostKeyPolicy,
-        time_limit: Duration,
-    ) -> Result<Self, SshError> {
-        Pool::default().session(&Route::direct(target.clone(), auth.clone(), policy), time_limit).await
-    }
-
     /// The server as `HOST:PORT`.
     pub fn address(&self) -> &str {
         &self.0.address
@@ -90,7 +97,7 @@ impl Session {
     }
 
     pub(crate) fn is_indirect(&self) -> bool {
-        matches!(self.0.login.link, Link::Bastion(_) | Link::Jump(_))
+        self.0.is_indirect
     }
 
     /// Wraps `script` in a command that runs as root, using passwordless `sudo` unless the user is root. It sets the usual

@@ -128,14 +128,6 @@ impl Drop for Writer {
     }
 }
 
-/// What a session has learned about its server's limit on channels for commands (`MaxSessions`).
-#[derive(Default)]
-pub(crate) struct Channels {
-    has_opened: bool,
-    /// The connection for commands that this one has no room for.
-    overflow: Option<Session>,
-}
-
 impl Session {
     /// Opens a channel for a command or a shell. If the connection has as many as the server allows, waits for one to end.
     /// That takes polling: the server also counts a closed channel until its process has exited.
@@ -160,7 +152,9 @@ impl Session {
 
                 match &channels.overflow {
                     Some(overflow) if !overflow.is_closed() => break overflow.clone(),
-                    _ if Instant::now() >= deadline => channels.overflow = Some(self.0.login.run().await?),
+                    _ if Instant::now() >= deadline => {
+                        channels.overflow = Some((self.0.log_in_again)().await?)
+                    }
                     _ => sleep(delay).await,
                 }
                 delay = (2 * delay).min(MAX_POLL_DELAY);

@@ -2,15 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use castrum_model::trust::HOST_KEY_PROOF_FILE;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, ready};
-use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
-use russh::keys::PublicKeyOrCertificate;
-use russh::{Channel, cipher, compression, kex};
+use russh::{cipher, client, compression, kex};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch};
 use tokio::time::{sleep, timeout};
@@ -22,6 +20,7 @@ use crate::host_key::{HostKeyCheck, HostKeyPolicy, key_line};
 use crate::route::Hop;
 use crate::runtime::detached;
 use crate::session::exec::Limits;
+use crate::session::handler::{Client, ConnectionInfo};
 use crate::session::proxy;
 use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
 use crate::session::{Inner, Session};
@@ -55,140 +54,6 @@ static PROXY_LOGINS: Semaphore = Semaphore::const_new(8);
 /// The delays before further connections to a host that drops them in the handshake. They are few, because of `ufw limit`.
 const DROP_RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_millis(600), Duration::from_secs(2)];
-
-/// Connection state that the `russh` handler shares with the session.
-#[derive(Default)]
-pub(crate) struct ConnectionInfo {
-    /// The accepted host key, which must not change on rekeying.
-    host_key: OnceLock<PublicKeyOrCertificate>,
-    /// Why the host key was refused.
-    refusal: Mutex<Option<SshError>>,
-    /// How the session ended.
-    pub(crate) end: OnceLock<String>,
-}
-
-/// The `russh` client handler.
-pub(crate) struct Client {
-    check: HostKeyCheck,
-    info: Arc<ConnectionInfo>,
-    /// Dropped when the `russh` task ends, which wakes every task that waits for the session to close.
-    _alive: watch::Sender<()>,
-}
-
-impl client::Handler for Client {
-    type Error = russh::Error;
-
-    async fn check_server_key(&mut self, presented: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
-        match self.check.check(presented) {
-            Ok(()) => {
-                let accepted = match presented {
-                    PublicKeyOrCertificate::Certificate(certificate) => certificate.clone().into(),
-                    PublicKeyOrCertificate::PublicKey { key, .. } => key.clone().into(),
-                };
-                Ok(self.info.host_key.set(accepted).is_ok())
-            }
-            Err(refusal) => {
-                *self.info.refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
-                Ok(false)
-            }
-        }
-    }
-
-    async fn disconnected(&mut self, reason: DisconnectReason<russh::Error>) -> Result<(), russh::Error> {
-        let text = match &reason {
-            DisconnectReason::ReceivedDisconnect(info) => {
-                format!("the server disconnected: {}", info.message)
-            }
-            DisconnectReason::Error(russh::Error::Disconnect | russh::Error::HUP) => {
-                "the server closed the connection".to_owned()
-            }
-            DisconnectReason::Error(error) => error.to_string(),
-        };
-        let _ = self.info.end.set(text);
-        match reason {
-            DisconnectReason::ReceivedDisconnect(_) => Ok(()),
-            DisconnectReason::Error(error) => Err(error),
-        }
-    }
-
-    // `russh` accepts channels that the server opens by default. These overrides refuse every kind of
-    // channel by dropping its `ChannelOpenHandle`.
-
-    async fn server_channel_open_forwarded_tcpip(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: u32,
-        _: &str,
-        _: u32,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_forwarded_streamlocal(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_agent_forward(
-        &mut self,
-        _: Channel<Msg>,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_session(
-        &mut self,
-        _: Channel<Msg>,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_direct_tcpip(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: u32,
-        _: &str,
-        _: u32,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_direct_streamlocal(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_x11(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: u32,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-}
 
 /// What carries the connection to a host.
 #[derive(Clone)]
@@ -316,7 +181,7 @@ async fn handshake(
     let info = Arc::new(ConnectionInfo::default());
     let (alive, closed) = watch::channel(());
     let config = Arc::new(protocol_config(check));
-    let client = Client { check: check.clone(), info: info.clone(), _alive: alive };
+    let client = Client::new(check.clone(), info.clone(), alive);
     let handshake_error = |source| {
         let refusal = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
         let address = address.clone();
@@ -334,6 +199,8 @@ async fn handshake(
     authenticate(&mut handle, &address, &user, &hop.auth).await?;
     let host_key =
         info.host_key.get().ok_or_else(|| handshake_error(russh::Error::Inconsistent))?.public_key();
+
+    let repeated = login.clone();
     Ok(Session(Arc::new(Inner {
         abort,
         handle,
@@ -342,7 +209,8 @@ async fn handshake(
         address,
         user,
         host_key,
-        login: login.clone(),
+        is_indirect: matches!(login.link, Link::Bastion(_) | Link::Jump(_)),
+        log_in_again: Box::new(move || repeated.run()),
         channels: AsyncMutex::default(),
         relay: AsyncMutex::default(),
     })))

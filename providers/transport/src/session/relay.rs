@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use castrum_model::boot::AGENT_FILE;
 use http_body_util::Empty;
-use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper::client::conn::http2::Builder;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use russh::ChannelOpenFailure;
@@ -14,10 +13,10 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::task::JoinSet;
 
 use crate::error::{ExitStatus, SshError};
-use crate::session::Session;
 use crate::session::channel::Stdin;
 use crate::session::exec::Chunk;
 use crate::session::stream::ByteStream;
+use crate::session::{Relay, Session};
 
 const PIPE_BYTES: usize = 256 * 1024;
 /// Far more than the window of one connection, so that a stalled one does not block the others.
@@ -26,12 +25,6 @@ const WINDOW_BYTES: u32 = 1 << 30;
 const LINGER: Duration = Duration::from_secs(10);
 /// The shell's exit status for a missing program.
 const NOT_FOUND: ExitStatus = ExitStatus::Code(127);
-
-/// A running relay. Dropping it ends the command.
-pub(crate) struct Relay {
-    requests: SendRequest<Empty<Bytes>>,
-    _tasks: JoinSet<()>,
-}
 
 impl Session {
     pub(crate) async fn has_relay(&self) -> bool {

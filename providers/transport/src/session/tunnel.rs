@@ -12,9 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::SshError;
 use crate::runtime::{RUNTIME, detached};
-use crate::session::Session;
-use crate::session::relay::Relay;
 use crate::session::stream::ByteStream;
+use crate::session::{Relay, Session};
 
 /// A TCP connection over SSH. It keeps its session alive and fails when the session ends.
 pub struct Tunnel {

@@ -13,14 +13,6 @@ use super::crates::{Module, product_code, product_crates};
 
 const MAX_FILES: usize = 4;
 
-/// The crates that still have a larger cycle, each with its number of files. A number may only fall.
-const KNOWN_CYCLES: [(&str, usize); 2] = [
-    // The client's file implements `Cloud` with the resources, which use the client and refer to each other.
-    ("providers/aws", 21),
-    // The types are recursive: a session logs in through a bastion, which takes its own session from a pool.
-    ("providers/transport", 10),
-];
-
 type Graph = BTreeMap<Module, BTreeSet<Module>>;
 /// For a module and a name that it re-exports, the path of the item from that module.
 type Exports = BTreeMap<(Module, String), Vec<String>>;
@@ -126,10 +118,8 @@ fn largest_cycle(code: &BTreeMap<Module, String>) -> Vec<String> {
 fn no_import_cycle_has_more_than_four_files() {
     let mut large = Vec::new();
     for dir in product_crates() {
-        let limit =
-            KNOWN_CYCLES.iter().find(|(known, _)| *known == dir).map_or(MAX_FILES, |(_, files)| *files);
         let cycle = largest_cycle(&product_code(&dir));
-        if cycle.len() > limit {
+        if cycle.len() > MAX_FILES {
             large.push(format!("{dir}: {}", cycle.join(", ")));
         }
     }
