@@ -44,7 +44,6 @@ mod keyring {
     mod encryption_key;
     mod error;
     mod personal_keys;
-    mod ssh_recipient;
     mod unlock;
 
     pub use error::KeyringError;

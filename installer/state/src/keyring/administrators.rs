@@ -8,11 +8,10 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 
-use age::{Encryptor, x25519};
-use russh::keys::{HashAlg, PublicKey};
+use age::ssh::ParseRecipientKeyError;
+use age::{Encryptor, ssh, x25519};
+use russh::keys::{Algorithm, HashAlg, PublicKey};
 use serde::{Deserialize, Serialize};
-
-use super::ssh_recipient::SshRecipient;
 
 /// The administrators' public keys, by name. Empty for a keyring with a passphrase or a key file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +108,16 @@ impl AdministratorKey {
             return Ok(Box::new(recipient.map_err(|_| "it has a typo, or is not an X25519 key of age")?));
         }
         let public = PublicKey::from_openssh(&self.0).map_err(|_| "it is incomplete, or has a typo")?;
-        Ok(Box::new(SshRecipient::new(&public)?))
+        match (self.0.parse::<ssh::Recipient>(), public.algorithm()) {
+            // `age` accepts a point of small order, although anyone could decrypt a file for it.
+            (Ok(ssh::Recipient::SshEd25519(_, point)), _) if point.is_small_order() => {
+                Err("it is not a valid Ed25519 key")
+            }
+            (Ok(recipient), _) => Ok(Box::new(recipient)),
+            (Err(ParseRecipientKeyError::RsaModulusTooSmall), _) => Err("it has fewer than 2048 bits"),
+            (Err(_), Algorithm::Ed25519) => Err("it is not a valid Ed25519 key"),
+            (Err(_), Algorithm::Rsa { .. }) => Err("it is not a valid RSA key"),
+            (Err(_), _) => Err("age supports only the SSH key types `ssh-ed25519` and `ssh-rsa`"),
+        }
     }
 }

@@ -18,7 +18,6 @@ mod personal_keys;
 mod rotation;
 mod rsa_key;
 mod secret_files;
-mod ssh_recipient;
 mod storage;
 pub mod tls;
 pub mod trust;

@@ -7,19 +7,19 @@ use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use age::x25519;
+use age::{ssh, x25519};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::names::ClusterId;
 use russh::keys::PrivateKey;
+use russh::keys::ssh_key::LineEnding;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
 
 use super::KeyringError;
 use super::administrators::{AdministratorKey, Administrators};
 use super::encryption_key::EncryptionKey;
-use super::ssh_recipient::SshIdentity;
 use super::unlock::{Env, absolute_path, config_dir, read_private};
 
 /// The environment variable with the path of the private key. It replaces the default paths.
@@ -148,7 +148,10 @@ impl PersonalKeys {
             StoredKey::Ssh(private) if private.is_encrypted() => self.decrypt_ssh_key(&private, file)?,
             StoredKey::Ssh(private) => *private,
         };
-        let identity = SshIdentity::new(private);
+
+        // `age` gets the decrypted key, because it supports fewer of OpenSSH's ciphers.
+        let text = private.to_openssh(LineEnding::LF).ok();
+        let identity = text.and_then(|text| ssh::Identity::from_buffer(text.as_bytes(), None).ok());
         Ok(Box::new(identity.ok_or_else(|| KeyringError::NotAPersonalKey { key: file.to_owned() })?))
     }
 

@@ -273,9 +273,13 @@ fn unusable_and_repeated_public_keys_are_all_reported() {
         ("cut", team.public_key("ben")[..100].to_owned()),
         ("ecdsa", team.public_key("ecdsa")),
         ("short", team.public_key("short")),
+        (
+            "small-order",
+            "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAEAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA".to_owned(),
+        ),
         ("typo", team.public_key("cy").replacen("age1", "age1q", 1)),
     ];
     let invalid = Administrators::parse(&listed.map(|(name, key)| (name.to_owned(), key)).into());
     let names: Vec<_> = invalid.expect_err("invalid keys").into_iter().map(|entry| entry.name).collect();
-    assert_eq!(names, ["again", "cut", "ecdsa", "short", "typo"]);
+    assert_eq!(names, ["again", "cut", "ecdsa", "short", "small-order", "typo"]);
 }
