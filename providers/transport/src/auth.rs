@@ -71,12 +71,6 @@ impl Auth {
         self
     }
 
-    #[must_use]
-    pub fn without_agent(mut self) -> Self {
-        self.agent = None;
-        self
-    }
-
     /// Replaces the list of key files. In-memory keys and ssh-agent keys are still offered.
     #[must_use]
     pub fn with_files(mut self, files: impl IntoIterator<Item = PathBuf>) -> Self {
@@ -137,7 +131,7 @@ pub(crate) async fn authenticate(
 ) -> Result<(), SshError> {
     let mut login = Login { handle, user, tried: Vec::new(), ended: false };
     for key in &auth.keys {
-        if login.offer_key(&format!("key {}", fingerprint(key.public_key())), key.clone()).await {
+        if login.offer_key(&format!("key {}", fingerprint(key.public_key())), key, None).await {
             return Ok(());
         }
     }
@@ -268,11 +262,12 @@ impl<H: Handler> Login<'_, H> {
             let name = path.display().to_string();
             match file {
                 FileKey::Usable(key) => {
-                    if self.offer_key(&name, key.clone()).await {
+                    if self.offer_key(&name, key, None).await {
                         return true;
                     }
                     for certificate in certificates_of(key.public_key()) {
-                        if self.offer_certificate(&name, key.clone(), certificate).await {
+                        if self.offer_key(&format!("the certificate of {name}"), key, Some(certificate)).await
+                        {
                             return true;
                         }
                     }
@@ -283,29 +278,23 @@ impl<H: Handler> Login<'_, H> {
         false
     }
 
-    async fn offer_key(&mut self, name: &str, key: Arc<PrivateKey>) -> bool {
-        if self.ended {
-            return false;
-        }
-        let hash = self.signature_hash(key.public_key()).await;
-        let key = PrivateKeyWithHashAlg::new(key, hash);
-        let result = self.handle.authenticate_publickey(self.user, key).await;
-        self.record_result(name, result.map_err(|error| error.to_string()))
-    }
-
-    async fn offer_certificate(
+    /// Offers `key` itself, or else a `certificate` for it.
+    async fn offer_key(
         &mut self,
         name: &str,
-        key: Arc<PrivateKey>,
-        certificate: Certificate,
+        key: &Arc<PrivateKey>,
+        certificate: Option<Certificate>,
     ) -> bool {
         if self.ended {
             return false;
         }
         let hash = self.signature_hash(key.public_key()).await;
-        let key = PrivateKeyWithHashAlg::new(key, hash);
-        let result = self.handle.authenticate_openssh_cert(self.user, key, certificate).await;
-        self.record_result(&format!("the certificate of {name}"), result.map_err(|error| error.to_string()))
+        let key = PrivateKeyWithHashAlg::new(Arc::clone(key), hash);
+        let result = match certificate {
+            None => self.handle.authenticate_publickey(self.user, key).await,
+            Some(certificate) => self.handle.authenticate_openssh_cert(self.user, key, certificate).await,
+        };
+        self.record_result(name, result.map_err(|error| error.to_string()))
     }
 
     /// The hash for an RSA signature: SHA-512, unless the server announces only SHA-256 (RFC 8332).

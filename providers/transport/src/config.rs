@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use self::openssh::OpenSsh;
 use self::parser::expand_home;
-use crate::error::SshError;
+use crate::error::{SshError, read_if_exists};
 use crate::pattern;
 
 /// The settings of a user's SSH client.
@@ -85,7 +85,7 @@ impl ClientConfig {
             config.openssh = Some(OpenSsh::with_file(file));
         }
         for file in files {
-            config.add_file(file, &[], 0)?;
+            config.add_text(&read_if_exists(file)?, file, &[], 0)?;
         }
         Ok(config)
     }

@@ -127,8 +127,7 @@ impl FleetShared {
     fn hop(&self, address: IpAddr, policy: HostKeyPolicy) -> Result<Hop, Failure> {
         let keyring = self.options.trust.keyring().map_err(|error| denied(&error))?;
         let keys = keyring.ssh_keys().map_err(|error| denied(&error))?;
-        let auth = self.options.ssh.auth.clone().without_agent().with_files([]);
-        let auth = keys.into_iter().fold(auth, Auth::with_key);
+        let auth = keys.into_iter().fold(Auth::default(), Auth::with_key);
         let target = Target { address: address.to_string(), port: 22, user: LOGIN_USER.to_owned() };
         Ok(Hop { target, auth, policy })
     }

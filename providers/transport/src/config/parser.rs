@@ -12,16 +12,7 @@ use crate::pattern;
 const MAX_INCLUDE_DEPTH: usize = 16;
 
 impl ClientConfig {
-    /// Appends the lines of a file, which apply only if the `outer` conditions hold. `depth` counts `Include`s.
-    pub(super) fn add_file(
-        &mut self,
-        path: &Path,
-        outer: &[Condition],
-        depth: usize,
-    ) -> Result<(), SshError> {
-        self.add_text(&read_if_exists(path)?, path, outer, depth)
-    }
-
+    /// Appends the lines of the file `path`, which apply only if the `outer` conditions hold. `depth` counts `Include`s.
     pub(super) fn add_text(
         &mut self,
         text: &str,
@@ -57,7 +48,7 @@ impl ClientConfig {
                         if path.starts_with(&self.home) { self.home.join(".ssh") } else { "/etc/ssh".into() };
                     for argument in &arguments {
                         for file in expand_wildcards(&base.join(expand_home(argument, &self.home))) {
-                            self.add_file(&file, &conditions, depth + 1)?;
+                            self.add_text(&read_if_exists(&file)?, &file, &conditions, depth + 1)?;
                         }
                     }
                 }

@@ -181,7 +181,7 @@ async fn handshake(
     let info = Arc::new(ConnectionInfo::default());
     let (alive, closed) = watch::channel(());
     let config = Arc::new(protocol_config(check));
-    let client = Client::new(check.clone(), info.clone(), alive);
+    let client = Client { check: check.clone(), info: info.clone(), _alive: alive };
     let handshake_error = |source| {
         let refusal = info.refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
         let address = address.clone();

@@ -46,8 +46,6 @@ pub struct Output {
     pub stdout: Bytes,
     /// Standard error, truncated to the limit.
     pub stderr: Bytes,
-    /// Whether there was more output than was kept.
-    pub truncated: bool,
 }
 
 /// A piece of a running command's output, or its end.
@@ -114,12 +112,6 @@ impl Session {
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
         let mut status = None;
-        let mut truncated = false;
-        let mut append = |buffer: &mut Vec<u8>, data: &[u8], limit: usize| {
-            let kept = limit.saturating_sub(buffer.len()).min(data.len());
-            buffer.extend_from_slice(&data[..kept]);
-            truncated |= kept < data.len();
-        };
 
         let mut feeding = pin!(writer.feed(stdin));
         let mut fed = false;
@@ -139,8 +131,14 @@ impl Session {
         }
 
         let status = status.ok_or_else(|| self.lost())?;
-        Ok(Output { status, stdout: stdout.into(), stderr: stderr.into(), truncated })
+        Ok(Output { status, stdout: stdout.into(), stderr: stderr.into() })
     }
+}
+
+/// Appends as much of `data` as keeps `buffer` within `limit` bytes.
+fn append(buffer: &mut Vec<u8>, data: &[u8], limit: usize) {
+    let kept = limit.saturating_sub(buffer.len()).min(data.len());
+    buffer.extend_from_slice(&data[..kept]);
 }
 
 fn shortened(command: &str) -> String {

@@ -1,9 +1,8 @@
-//! Handles what a server sends on its own: its host key, requests to open a channel, and the disconnection.
+//! Handles what a server sends on its own: its host key, and the disconnection.
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use russh::Channel;
-use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
+use russh::client::{self, DisconnectReason};
 use russh::keys::PublicKeyOrCertificate;
 use tokio::sync::watch;
 
@@ -21,18 +20,12 @@ pub(super) struct ConnectionInfo {
     pub(super) end: OnceLock<String>,
 }
 
-/// The `russh` client handler.
+/// The `russh` client handler. Its default methods refuse every channel that the server opens.
 pub(super) struct Client {
-    check: HostKeyCheck,
-    info: Arc<ConnectionInfo>,
+    pub(super) check: HostKeyCheck,
+    pub(super) info: Arc<ConnectionInfo>,
     /// Dropped when the `russh` task ends, which wakes every task that waits for the session to close.
-    _alive: watch::Sender<()>,
-}
-
-impl Client {
-    pub(super) fn new(check: HostKeyCheck, info: Arc<ConnectionInfo>, alive: watch::Sender<()>) -> Self {
-        Self { check, info, _alive: alive }
-    }
+    pub(super) _alive: watch::Sender<()>,
 }
 
 impl client::Handler for Client {
@@ -69,83 +62,5 @@ impl client::Handler for Client {
             DisconnectReason::ReceivedDisconnect(_) => Ok(()),
             DisconnectReason::Error(error) => Err(error),
         }
-    }
-
-    // `russh` accepts channels that the server opens by default. These overrides refuse every kind of
-    // channel by dropping its `ChannelOpenHandle`.
-
-    async fn server_channel_open_forwarded_tcpip(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: u32,
-        _: &str,
-        _: u32,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_forwarded_streamlocal(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_agent_forward(
-        &mut self,
-        _: Channel<Msg>,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_session(
-        &mut self,
-        _: Channel<Msg>,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_direct_tcpip(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: u32,
-        _: &str,
-        _: u32,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_direct_streamlocal(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
-    }
-
-    async fn server_channel_open_x11(
-        &mut self,
-        _: Channel<Msg>,
-        _: &str,
-        _: u32,
-        _: ChannelOpenHandle,
-        _: &mut client::Session,
-    ) -> Result<(), russh::Error> {
-        Ok(())
     }
 }
