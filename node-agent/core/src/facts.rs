@@ -183,8 +183,9 @@ impl Default for UnitSnapshot {
 }
 
 /// The state of a unit, as systemd reports it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum UnitState {
     #[default]
     Inactive,

@@ -115,20 +115,12 @@ impl ImageCache {
         format: DiskFormat,
         report: Reporter<'_>,
     ) -> Result<DiskFile, Failure> {
-        match &spec.source {
-            Some(source) => self.vendor_disk(source, format, report),
-            None => self.built_disk(&Recipe::new(&spec.release, spec.architecture, target)?, format, report),
+        if let Some(source) = &spec.source {
+            return self.vendor_disk(source, format, report);
         }
-    }
 
-    /// The disk image of `recipe`, whose target must be bootable.
-    pub fn built_disk(
-        &self,
-        recipe: &Recipe,
-        format: DiskFormat,
-        report: Reporter<'_>,
-    ) -> Result<DiskFile, Failure> {
-        self.convert(&recipe.digest(), format, report, || Ok(self.build(recipe, report)?.raw_disk()))
+        let recipe = Recipe::new(&spec.release, spec.architecture, target)?;
+        self.convert(&recipe.digest(), format, report, || Ok(self.build(&recipe, report)?.raw_disk()))
     }
 
     /// A vendor's disk image. The file is downloaded if necessary, and always verified before it is converted.

@@ -37,7 +37,7 @@ async fn append_rest(source: &ImageSource, partial: &Path, report: Reporter<'_>)
     let mut next_report = Instant::now();
     let progress = |length: u64, total: Option<u64>| {
         if Instant::now() >= next_report {
-            let total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));
+            let total = total.map_or_default(|total| format!(" of {}", total >> 20));
             report(&format!("downloading the image: {}{total} MiB", length >> 20));
             next_report = Instant::now() + REPORT_INTERVAL;
         }

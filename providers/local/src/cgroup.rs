@@ -55,13 +55,9 @@ impl Cgroup {
         Ok(())
     }
 
-    pub(crate) fn processes(&self) -> Vec<Process> {
-        processes_below(&self.dir)
-    }
-
     /// The node's PID 1, if it runs.
     pub(crate) fn init(&self) -> Option<Process> {
-        self.processes().into_iter().find(|process| process.is_namespace_init())
+        processes_below(&self.dir).into_iter().find(|process| process.is_namespace_init())
     }
 
     pub(crate) fn contains(&self, process: Process) -> bool {

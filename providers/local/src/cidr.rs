@@ -3,7 +3,6 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use serde::{Deserialize as _, Deserializer, Serializer};
 use sha2::{Digest as _, Sha256};
 
 /// The offset of the first node address in a range. Lower addresses are for the bridge, or reserved.
@@ -41,17 +40,6 @@ pub(crate) fn node_addresses(range: Ipv4Net) -> impl Iterator<Item = Ipv4Addr> {
 pub(crate) fn parse(text: &str) -> Option<Ipv4Net> {
     let range = text.parse::<Ipv4Net>().ok().or_else(|| Some(text.parse::<Ipv4Addr>().ok()?.into()))?;
     Some(range.trunc())
-}
-
-/// Writes a range as text, for `#[serde(with)]`.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-pub(crate) fn serialize<S: Serializer>(range: &Ipv4Net, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(range)
-}
-
-/// Reads a range from text, for `#[serde(with)]`.
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ipv4Net, D::Error> {
-    String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
 }
 
 #[cfg(test)]

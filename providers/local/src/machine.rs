@@ -292,12 +292,10 @@ fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
     for record in store.records(ResourceKind::Image)? {
         if let ResourceSpec::Image(spec) = &record.spec
             && record.details == (ResourceDetails::Image { digest: digest.clone() })
-            && image::recipe(store, spec)?.digest() == *digest
+            && let recipe = image::recipe(store, spec)?
+            && recipe.digest() == *digest
         {
-            store
-                .options
-                .images()
-                .build(&image::recipe(store, spec)?, &|activity| eprintln!("{activity}"))?;
+            store.options.images().build(&recipe, &|activity| eprintln!("{activity}"))?;
             return Ok(rootfs);
         }
     }

@@ -42,7 +42,6 @@ pub(crate) enum ResourceDetails {
     },
     Network {
         bridge: String,
-        #[serde(with = "crate::cidr")]
         range: Ipv4Net,
         /// Whether the host refused the packet filter rules. The network then counts as complete without them.
         #[serde(default)]

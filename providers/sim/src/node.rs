@@ -363,17 +363,9 @@ impl Node {
 /// What systemd would report. `since_boot` stays 0, so the agent does not wait to see whether a new process stays up.
 fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
     let state = unit.map_or(UnitState::Inactive, |unit| unit.state);
-    let description = match state {
-        UnitState::Inactive => "inactive",
-        UnitState::Activating => "activating",
-        UnitState::Active => "active",
-        UnitState::Deactivating => "deactivating",
-        UnitState::Failed => "failed",
-        UnitState::Unknown => "unknown",
-    };
     UnitSnapshot {
         state,
-        description: description.to_owned(),
+        description: state.to_string(),
         invocation: unit.filter(|unit| unit.started_since_boot).map(|unit| unit.starts.to_string()),
         since: unit.map_or_default(|unit| unit.since),
         ..UnitSnapshot::default()

@@ -1,5 +1,6 @@
 //! Connects to one host over SSH and runs scripts on it.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +11,13 @@ use castrum_transport::{
     Auth, Bastion, ClientConfig, HostKeyPolicy, Limits, Pool, Route, RouteRequest, SshError, SshErrorKind,
     command_line, parse_public_key,
 };
+use itertools::Itertools as _;
 
 use crate::address::HostAddresses;
 
 const ADDRESSES: &str = include_str!("scripts/addresses.sh");
+/// Long enough for releasing a host, which stops Castrum's services.
+const SCRIPT_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// SSH identities, timeouts and concurrency for the provider.
 #[derive(Debug, Clone)]
@@ -28,14 +32,10 @@ pub struct SshOptions {
     pub bastion: Option<Arc<Bastion>>,
     /// The open connections. Options that share a pool log in to each host once.
     pub pool: Pool,
-    /// The user's home directory, for key paths that start with `~/`.
-    pub home: PathBuf,
     /// The directory at which relative key paths start. Empty for the working directory.
     pub base_dir: PathBuf,
     /// The timeout for connecting and authenticating, including jump hosts.
     pub connect: Duration,
-    /// The timeout for a script. It must be long enough for releasing a host, which stops Castrum's services.
-    pub script: Duration,
     /// How many hosts are observed or checked at once.
     pub parallel: usize,
 }
@@ -54,10 +54,8 @@ impl SshOptions {
             key: None,
             bastion: None,
             pool: Pool::default(),
-            home: std::env::home_dir().unwrap_or_default(),
             base_dir: PathBuf::new(),
             connect: Duration::from_secs(20),
-            script: Duration::from_mins(3),
             parallel: 32,
         }
     }
@@ -67,9 +65,9 @@ impl SshOptions {
         let auth = match self.key.as_ref().or(machine.key.as_ref()) {
             None => self.auth.clone(),
             Some(key) => {
-                let path = key
-                    .strip_prefix("~/")
-                    .map_or_else(|| self.base_dir.join(key), |rest| self.home.join(rest));
+                let home = std::env::home_dir().unwrap_or_default();
+                let path =
+                    key.strip_prefix("~/").map_or_else(|| self.base_dir.join(key), |rest| home.join(rest));
                 self.auth.clone().with_destination_key(path)
             }
         };
@@ -113,7 +111,7 @@ pub(crate) async fn run_script(
         let shell = session.as_root(&command_line(&[&["exec", "sh", "-s", "--"], arguments].concat())?)?;
         let command = format!("echo \"$SSH_CONNECTION\" && {shell}");
         let script = [ADDRESSES, script].concat();
-        session.check(&command, script, &Limits::time_limit(options.script)).await
+        session.check(&command, script, &Limits::time_limit(SCRIPT_TIMEOUT)).await
     };
     let output = work.await.map_err(|error| failure(&machine.address, &error))?;
     let text = String::from_utf8_lossy(&output.stdout);
@@ -136,11 +134,7 @@ pub(crate) fn failure(machine: &str, error: &SshError) -> Failure {
             FailureClass::Transient
         }
     };
-    let mut message = format!("machine `{machine}`: {error}");
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        message = format!("{message}: {cause}");
-        source = cause.source();
-    }
+    let mut chain = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
+    let message = format!("machine `{machine}`: {}", chain.join(": "));
     Failure { hint: error.hint(), ..Failure::new(class, message) }
 }
