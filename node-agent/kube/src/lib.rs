@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use castrum_kube_control_plane::{apply, container_runtime, drain, etcd, nodes, registration};
+use castrum_kube_control_plane::{apply, container_runtime, containers, drain, etcd, nodes, registration};
 use castrum_kube_ingress as ingress;
 use castrum_kube_network::{firewall, load_balancer, peers, pod_network, policy, probe, wireguard};
 use castrum_kube_observability::{aggregated_api, logs, metrics};
@@ -88,6 +88,11 @@ enum Role {
         #[arg(long)]
         no_leader_election: bool,
     },
+    /// Stop all containers of Kubernetes on this node
+    StopContainers {
+        /// The program ctr of containerd
+        ctr: PathBuf,
+    },
     /// Connect rsync to another node's volume server
     VolumeTunnel(volumes::rsync::TunnelArgs),
     /// Carry the traffic between this node and the others through WireGuard
@@ -123,6 +128,10 @@ async fn run(role: Role) -> Result<()> {
         Role::RunWithoutLimits(args) => container_runtime::run(args),
         Role::SetAvailability { node, availability, no_leader_election } => {
             drain::set(&node, availability, !no_leader_election).await
+        }
+        Role::StopContainers { ctr } => {
+            containers::stop_all(&ctr).await;
+            Ok(())
         }
         Role::VolumeTunnel(args) => volumes::rsync::tunnel(args).await,
         Role::Wireguard(args) => wireguard::run(args).await,

@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub mod container_runtime;
+pub mod containers;
 pub mod drain;
 pub mod etcd;
 pub mod nodes;
