@@ -14,7 +14,6 @@ use castrum_model::boot::{BOOT_FILE, BootConfig, TOKEN_FILE};
 use castrum_model::names::{ClusterId, NodeName, Role};
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{Keyring, NodeIdentity};
-use ring::rand::SystemRandom;
 
 use crate::process::status_field;
 
@@ -66,11 +65,10 @@ impl Drop for Agent {
 
 /// Enrolls a node without a master, as the CLI does over SSH.
 fn join(binary: &Path, root: &Path, port: u16) -> Outcome<()> {
-    let rng = SystemRandom::new();
     let now = unix_seconds();
     let cluster: ClusterId = "0123456789ab".parse()?;
     let node: NodeName = "agents-1".parse()?;
-    let mut keyring = Keyring::generate(cluster.clone(), now, &rng)?;
+    let mut keyring = Keyring::generate(cluster.clone(), now)?;
     let expires = now + 600;
     let token = keyring.offer_token(&node, 1, expires, now)?;
     let boot = BootConfig {
@@ -95,7 +93,7 @@ fn join(binary: &Path, root: &Path, port: u16) -> Outcome<()> {
     let request = serde_json::from_slice(&prepared.stdout)?;
     let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
     let identity = NodeIdentity { node, role: Role::Agent, addresses: vec![address] };
-    let certificate = keyring.enroll(&request, &identity, now, &rng)?.pem;
+    let certificate = keyring.enroll(&request, &identity, now)?.pem;
     let mut accept = Command::new(binary);
     accept.arg("--root").arg(root).args(["join", "accept"]).stdin(Stdio::piped());
     let mut accept = accept.spawn()?;

@@ -13,7 +13,6 @@ use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, Issuer, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
     SerialNumber, SignatureAlgorithm, SubjectPublicKeyInfo,
 };
-use ring::rand::SecureRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
 use crate::x509::{
@@ -64,11 +63,10 @@ impl Authority {
         request: &CertificateRequest,
         now: u64,
         not_after: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, PkiError> {
-        let key = generate_p256(rng)?;
+        let key = generate_p256()?;
         let pair = p256(&key).map_err(PkiError::Sign)?;
-        Ok(ClientIdentity { certificate: self.certify(&*pair, request, now, not_after, rng)?, key })
+        Ok(ClientIdentity { certificate: self.certify(&*pair, request, now, not_after)?, key })
     }
 
     /// The public key in a DER certificate that this CA has signed, even if it has expired.
@@ -89,7 +87,6 @@ impl Authority {
         request: &CertificateRequest,
         now: u64,
         not_after: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, PkiError> {
         if now >= self.not_after {
             return Err(PkiError::AuthorityExpired);
@@ -104,7 +101,7 @@ impl Authority {
         });
         params.extended_key_usages = usages.collect();
         let not_after = if request.long_lived { self.not_after } else { not_after.min(self.not_after) };
-        let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
+        let serial = set_validity_and_serial(&mut params, now, not_after)?;
 
         let signed = params.signed_by(key, &Issuer::from_params(&self.params, &self.key));
         let mut der = signed.map_err(PkiError::Sign)?.der().to_vec();

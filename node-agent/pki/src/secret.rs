@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use ring::rand::SecureRandom;
+use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
@@ -19,10 +19,10 @@ impl Secret {
         Self(Zeroizing::new(bytes.to_vec()))
     }
 
-    /// 32 bytes from `rng`.
-    pub fn random(rng: &dyn SecureRandom) -> Result<Self, PkiError> {
+    /// 32 bytes from the system's secure generator.
+    pub fn random() -> Result<Self, PkiError> {
         let mut bytes = Zeroizing::new(vec![0; 32]);
-        rng.fill(&mut bytes).map_err(|_| PkiError::Random)?;
+        SystemRandom::new().fill(&mut bytes).map_err(|_| PkiError::Random)?;
         Ok(Self(bytes))
     }
 

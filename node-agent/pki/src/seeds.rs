@@ -13,7 +13,6 @@ use base64::engine::general_purpose::STANDARD;
 use castrum_model::names::Digest;
 use p256::ecdsa::SigningKey;
 use ring::hkdf::{HKDF_SHA256, Salt};
-use ring::rand::SecureRandom;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -54,9 +53,9 @@ pub struct Seed {
 }
 
 impl Seeds {
-    pub fn generate(now: u64, rng: &dyn SecureRandom) -> Result<Self, PkiError> {
+    pub fn generate(now: u64) -> Result<Self, PkiError> {
         let mut seeds = Self { all: Vec::new(), active: 0, retired: 0, passwords: None };
-        seeds.add(now, rng)?;
+        seeds.add(now)?;
         Ok(seeds)
     }
 
@@ -78,8 +77,8 @@ impl Seeds {
         copies.into_iter().max_by_key(|seeds| (seeds.all.len(), seeds.active, seeds.retired))
     }
 
-    pub fn add(&mut self, now: u64, rng: &dyn SecureRandom) -> Result<(), PkiError> {
-        self.all.push(Seed { secret: Secret::random(rng)?, created: now });
+    pub fn add(&mut self, now: u64) -> Result<(), PkiError> {
+        self.all.push(Seed { secret: Secret::random()?, created: now });
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     SanType, SerialNumber,
 };
-use ring::rand::SecureRandom;
+use ring::rand::{SecureRandom as _, SystemRandom};
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -56,8 +56,8 @@ impl fmt::Debug for ClientIdentity {
     }
 }
 
-pub fn generate_p256(rng: &dyn SecureRandom) -> Result<Secret, PkiError> {
-    let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng);
+pub fn generate_p256() -> Result<Secret, PkiError> {
+    let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &SystemRandom::new());
     key.map(|key| Secret::from_slice(key.as_ref())).map_err(|_| PkiError::Random)
 }
 
@@ -84,7 +84,6 @@ pub fn set_validity_and_serial(
     params: &mut CertificateParams,
     now: u64,
     not_after: u64,
-    rng: &dyn SecureRandom,
 ) -> Result<String, PkiError> {
     if !PLAUSIBLE_TIMES.contains(&now) {
         return Err(PkiError::Clock(now));
@@ -93,7 +92,7 @@ pub fn set_validity_and_serial(
     params.not_before = epoch + Duration::from_secs(now - BACKDATED_SECONDS);
     params.not_after = epoch + Duration::from_secs(not_after);
     let mut serial = [0; 16];
-    rng.fill(&mut serial).map_err(|_| PkiError::Random)?;
+    SystemRandom::new().fill(&mut serial).map_err(|_| PkiError::Random)?;
     // Positive and of full length (RFC 5280, section 4.1.2.2).
     serial[0] = serial[0] & 0x3f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));

@@ -14,7 +14,6 @@ use castrum_reconcile::reach;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{IssuedCertificate, Keyring};
 use castrum_state::store::Project;
-use ring::rand::SystemRandom;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -65,7 +64,7 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
 
     let endpoints = router_endpoints(context, &record).await?;
     let routers = endpoints.iter().map(|(master, port)| router(master, *port)).collect();
-    let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds(), &SystemRandom::new());
+    let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds());
     let issued = issued.with_class(ErrorClass::Other)?;
 
     let save = |name: &str, content: &str, mode: u32| {

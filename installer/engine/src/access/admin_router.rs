@@ -12,7 +12,6 @@ use castrum_state::keyring::trust::unix_seconds;
 use futures_util::future::{join_all, select_ok};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Certificate, Client, Identity, Url};
-use ring::rand::SystemRandom;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -57,8 +56,7 @@ impl AdminRouter {
 
         let keyring = issuing_keyring(&context.project, &record)?;
         let authorities = keyring.keys().with_class(ErrorClass::Other)?.authorities.concat();
-        let issued =
-            keyring.issue_admin(CERTIFICATE_USER, CERTIFICATE_TTL, unix_seconds(), &SystemRandom::new());
+        let issued = keyring.issue_admin(CERTIFICATE_USER, CERTIFICATE_TTL, unix_seconds());
         let issued = issued.with_class(ErrorClass::Other)?;
         let identity =
             Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));

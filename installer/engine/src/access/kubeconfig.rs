@@ -27,7 +27,6 @@ use castrum_state::store::{Project, login_name};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use itertools::Itertools as _;
-use ring::rand::SystemRandom;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::json;
@@ -93,7 +92,7 @@ pub async fn issue_kubeconfig(
         names: BTreeSet::new(),
         long_lived: false,
     };
-    let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
+    let issued = keyring.issue_user(&request, options.ttl, unix_seconds());
     let issued = issued.with_class(ErrorClass::Other)?;
     let ca = keyring.trust_bundle(KubernetesStack::API_AUTHORITY).with_class(ErrorClass::Other)?;
     let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));

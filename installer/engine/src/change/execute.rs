@@ -26,7 +26,6 @@ use castrum_reconcile::{Engine, Noop, Outcome, Sites};
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
-use ring::rand::SystemRandom;
 
 use super::administrators;
 use super::applied::{begin_apply, update_last_apply};
@@ -452,12 +451,11 @@ fn update_keyring_file(
     kept_passwords: &BTreeSet<String>,
 ) -> Result<(), Error> {
     let file = administrators::writable_keyring(context, record)?;
-    let rng = SystemRandom::new();
-    file.open_or_create(unix_seconds(), &rng)?;
+    file.open_or_create(unix_seconds())?;
 
     if goal.changes_administrators() {
         let declared = administrators::declared(&context.blueprint)?;
-        file.set_administrators(&declared, kept_passwords, unix_seconds(), &rng)?;
+        file.set_administrators(&declared, kept_passwords, unix_seconds())?;
     }
     Ok(())
 }

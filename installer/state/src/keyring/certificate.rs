@@ -15,7 +15,7 @@ use rcgen::{
     CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, Issuer,
     PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SubjectPublicKeyInfo,
 };
-use ring::rand::SecureRandom;
+use ring::rand::SystemRandom;
 use ring::signature::Ed25519KeyPair;
 use rustls_pki_types::CertificateSigningRequestDer;
 
@@ -48,28 +48,21 @@ impl Keyring {
         request: &CertificateRequest,
         ttl: u32,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, IssueError> {
         let authority = Authority::derive(self.seeds().active(), &request.authority);
-        Ok(authority.issue(request, now, now + u64::from(ttl), rng)?)
+        Ok(authority.issue(request, now, now + u64::from(ttl))?)
     }
 
     /// Issues a client certificate with a new key for this run of the CLI. It is valid for up to a day.
-    pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<ClientIdentity, IssueError> {
+    pub fn issue_installer(&self, now: u64) -> Result<ClientIdentity, IssueError> {
         let mut params = leaf_params("castrum installer");
         params.subject_alt_names = vec![dns(CLI_DNS)?];
-        self.issue_client(params, IssuerName::Cluster, CLI_LIFETIME, now, rng)
+        self.issue_client(params, IssuerName::Cluster, CLI_LIFETIME, now)
     }
 
     /// Issues a client certificate for `user` that only the admin router accepts. It expires `ttl` seconds after `now`.
-    pub fn issue_admin(
-        &self,
-        user: &str,
-        ttl: u32,
-        now: u64,
-        rng: &dyn SecureRandom,
-    ) -> Result<ClientIdentity, IssueError> {
-        self.issue_client(leaf_params(user), IssuerName::Admin, ttl.into(), now, rng)
+    pub fn issue_admin(&self, user: &str, ttl: u32, now: u64) -> Result<ClientIdentity, IssueError> {
+        self.issue_client(leaf_params(user), IssuerName::Admin, ttl.into(), now)
     }
 
     fn issue_client(
@@ -78,12 +71,11 @@ impl Keyring {
         issuer: IssuerName,
         lifetime: u64,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, IssueError> {
-        let key = generate_p256(rng)?;
+        let key = generate_p256()?;
         let pair = p256(&key).map_err(PkiError::Sign)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = self.issue(params, &*pair, issuer, lifetime, now, rng)?;
+        let certificate = self.issue(params, &*pair, issuer, lifetime, now)?;
         Ok(ClientIdentity { certificate, key })
     }
 
@@ -94,7 +86,6 @@ impl Keyring {
         identity: &NodeIdentity,
         lifetime: u64,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, IssueError> {
         let mut params = leaf_params(identity.node.as_str());
         let names = [
@@ -115,7 +106,7 @@ impl Keyring {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
 
-        self.issue(params, &key.0, IssuerName::Cluster, lifetime, now, rng)
+        self.issue(params, &key.0, IssuerName::Cluster, lifetime, now)
     }
 
     /// Signs a certificate for `key` that expires `lifetime` seconds after `now`, or with the CA if sooner.
@@ -126,7 +117,6 @@ impl Keyring {
         issuer: IssuerName,
         lifetime: u64,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, IssueError> {
         if now >= self.contents.ca_not_after {
             return Err(PkiError::AuthorityExpired.into());
@@ -134,7 +124,7 @@ impl Keyring {
 
         // Cap the expiry at that of the CA, because some verifiers reject a certificate that outlives it.
         let not_after = (now + lifetime).min(self.contents.ca_not_after);
-        let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
+        let serial = set_validity_and_serial(&mut params, now, not_after)?;
 
         let ca_key = p256(&self.contents.ca_key).map_err(PkiError::Authority)?;
         let issuer = match issuer {
@@ -201,18 +191,15 @@ impl NodeKey {
 
 impl NextKeys {
     /// Generates a CA and a manifest signing key. `now` is in Unix seconds.
-    pub(super) fn generate(
-        cluster: &ClusterId,
-        now: u64,
-        rng: &dyn SecureRandom,
-    ) -> Result<Self, IssueError> {
-        let ca_key = generate_p256(rng)?;
+    pub(super) fn generate(cluster: &ClusterId, now: u64) -> Result<Self, IssueError> {
+        let ca_key = generate_p256()?;
         let mut params = ca_params(&format!("castrum {cluster} CA"));
         let ca_not_after = now.saturating_add(CA_LIFETIME);
-        set_validity_and_serial(&mut params, now, ca_not_after, rng)?;
+        set_validity_and_serial(&mut params, now, ca_not_after)?;
         let pair = p256(&ca_key).map_err(PkiError::Authority)?;
         let ca_certificate = params.self_signed(&*pair).map_err(PkiError::Authority)?.der().to_vec();
-        let signing_key = Ed25519KeyPair::generate_pkcs8(rng).map_err(|_| PkiError::Random)?;
+        let signing_key =
+            Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).map_err(|_| PkiError::Random)?;
         let signing_key = Secret::from_slice(signing_key.as_ref());
         Ok(Self { ca_key, ca_certificate, ca_not_after, signing_key })
     }

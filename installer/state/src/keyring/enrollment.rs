@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::trust::{JoinClaims, JoinRequest, JoinToken};
 use castrum_pki::Secret;
-use ring::rand::SecureRandom;
 use zeroize::Zeroizing;
 
 use super::certificate::{NODE_LIFETIME, NodeKey};
@@ -91,7 +90,6 @@ impl Keyring {
         request: &JoinRequest,
         identity: &NodeIdentity,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
         let statement = &request.statement;
@@ -122,7 +120,7 @@ impl Keyring {
             Some(_) | None => {}
         }
 
-        let issued = self.issue_and_record(&key, identity, NODE_LIFETIME, now, rng)?;
+        let issued = self.issue_and_record(&key, identity, NODE_LIFETIME, now)?;
         if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
             joined.host_keys.clone_from(&statement.host_keys);
         }
@@ -136,7 +134,6 @@ impl Keyring {
         identity: &NodeIdentity,
         lifetime: u64,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
         let record = self.enrolled_key(node).ok_or_else(|| EnrollError::NotEnrolled(node.clone()))?;
@@ -145,7 +142,7 @@ impl Keyring {
         if key.fingerprint() != record.spki_sha256 {
             return Err(EnrollError::NotEnrolled(node.clone()));
         }
-        let issued = self.issue_and_record(&key, identity, lifetime, now, rng)?;
+        let issued = self.issue_and_record(&key, identity, lifetime, now)?;
         if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
             joined.certificate = Some(issued.pem.clone());
         }
@@ -173,8 +170,8 @@ impl Keyring {
 
     /// Rotates the key that join tokens are derived from. Issued tokens stay valid until they expire, because
     /// machines being created have them in their user data.
-    pub(super) fn renew_join_key(&mut self, rng: &dyn SecureRandom) -> Result<(), IssueError> {
-        let next = Secret::random(rng)?;
+    pub(super) fn renew_join_key(&mut self) -> Result<(), IssueError> {
+        let next = Secret::random()?;
         let nodes: Vec<NodeName> = self.contents.enrollments.keys().cloned().collect();
         for node in nodes {
             if let Ok(token) = self.token(&node) {
@@ -191,10 +188,9 @@ impl Keyring {
         identity: &NodeIdentity,
         lifetime: u64,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
-        let issued = self.issue_leaf(key, identity, lifetime, now, rng);
+        let issued = self.issue_leaf(key, identity, lifetime, now);
         let issued = issued.map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
 
         let authority = Some(Digest::of(&self.contents.ca_certificate));

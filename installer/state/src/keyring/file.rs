@@ -11,7 +11,6 @@ use std::{fmt, slice};
 use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::names::ClusterId;
 use castrum_provider::{SecretReader, SecretRef};
-use ring::rand::SecureRandom;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -101,8 +100,8 @@ impl KeyringFile {
     }
 
     /// Creates the keyring of a new cluster, and its key file if needed. Fails if a keyring already exists.
-    pub fn create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
-        self.create_replacement(Vec::new(), None, now, rng)
+    pub fn create(&self, now: u64) -> Result<Keyring, KeyringError> {
+        self.create_replacement(Vec::new(), None, now)
     }
 
     /// Creates a new keyring that records the CA certificates of lost ones, `former_cas`, so that components
@@ -112,13 +111,12 @@ impl KeyringFile {
         former_cas: Vec<String>,
         seeds: Option<Seeds>,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<Keyring, KeyringError> {
         let _lock = self.storage.lock(self.lock_timeout)?;
         if self.exists()? {
             return Err(KeyringError::Exists { path: self.path().to_path_buf() });
         }
-        let mut keyring = Keyring::generate(self.cluster.clone(), now, rng)?;
+        let mut keyring = Keyring::generate(self.cluster.clone(), now)?;
         keyring.contents.former_cas = former_cas;
         if let Some(seeds) = seeds {
             keyring.contents.seeds = seeds;
@@ -148,11 +146,11 @@ impl KeyringFile {
 
     /// Opens the keyring, or creates it if it is missing. Use this only for a cluster without nodes, because
     /// existing nodes do not trust new keys.
-    pub fn open_or_create(&self, now: u64, rng: &dyn SecureRandom) -> Result<Keyring, KeyringError> {
+    pub fn open_or_create(&self, now: u64) -> Result<Keyring, KeyringError> {
         if self.exists()? {
             return self.open();
         }
-        match self.create(now, rng) {
+        match self.create(now) {
             // Open the keyring that another process has just created.
             Err(KeyringError::Exists { .. }) => self.open(),
             other => other,
@@ -203,7 +201,6 @@ impl KeyringFile {
         administrators: &Administrators,
         kept_passwords: &BTreeSet<String>,
         now: u64,
-        rng: &dyn SecureRandom,
     ) -> Result<(), KeyringError> {
         let _lock = self.storage.lock(self.lock_timeout)?;
         let (mut keyring, mut key) = self.load()?;
@@ -213,7 +210,7 @@ impl KeyringFile {
 
         let is_removal = !key.administrators.removed_in(administrators).is_empty();
         if is_removal {
-            keyring.begin_rotation(now, rng)?;
+            keyring.begin_rotation(now)?;
             keyring.contents.seeds.renew_passwords(kept_passwords);
         }
         if is_removal || key.administrators.is_empty() {

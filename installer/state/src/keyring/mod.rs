@@ -32,7 +32,6 @@ use std::fmt;
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::{Signature, VerifyingKey, signing_input};
 use castrum_pki::{Secret, x509};
-use ring::rand::SecureRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use russh::keys::PrivateKey;
 use russh::keys::ssh_key::LineEnding;
@@ -63,20 +62,20 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Generates a keyring for `cluster` with keys from `rng`. `now` is in Unix seconds.
-    pub fn generate(cluster: ClusterId, now: u64, rng: &dyn SecureRandom) -> Result<Self, IssueError> {
+    /// Generates a keyring for `cluster` with new keys. `now` is in Unix seconds.
+    pub fn generate(cluster: ClusterId, now: u64) -> Result<Self, IssueError> {
         let NextKeys { ca_key, ca_certificate, ca_not_after, signing_key } =
-            NextKeys::generate(&cluster, now, rng)?;
+            NextKeys::generate(&cluster, now)?;
         Self::from_contents(Contents {
             created: now,
             ca_key,
             ca_certificate,
             ca_not_after,
             signing_key,
-            join_key: Secret::random(rng)?,
+            join_key: Secret::random()?,
             tokens: BTreeMap::new(),
-            ssh_seed: Secret::random(rng)?,
-            seeds: Seeds::generate(now, rng)?,
+            ssh_seed: Secret::random()?,
+            seeds: Seeds::generate(now)?,
             former_cas: Vec::new(),
             rotation: None,
             rotations: 0,

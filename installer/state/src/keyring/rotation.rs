@@ -14,7 +14,6 @@ use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_model::trust::{Validity, VerifyingKey};
 use castrum_pki::{Secret, x509};
-use ring::rand::SecureRandom;
 
 use super::contents::{Contents, NextKeys, Rotation};
 use super::{EnrolledKey, IssueError, Keyring, signer, verifying_key};
@@ -63,14 +62,14 @@ impl Keyring {
     }
 
     /// Generates the next CA, signing key and SSH key, and replaces the join key. Fails during a rotation.
-    pub fn begin_rotation(&mut self, now: u64, rng: &dyn SecureRandom) -> Result<(), IssueError> {
+    pub fn begin_rotation(&mut self, now: u64) -> Result<(), IssueError> {
         if self.contents.rotation.is_some() {
             return Err(IssueError::RotationInProgress);
         }
-        let next = NextKeys::generate(&self.contents.cluster, now, rng)?;
-        let next_ssh = Some(Secret::random(rng)?);
-        self.contents.seeds.add(now, rng)?;
-        self.renew_join_key(rng)?;
+        let next = NextKeys::generate(&self.contents.cluster, now)?;
+        let next_ssh = Some(Secret::random()?);
+        self.contents.seeds.add(now)?;
+        self.renew_join_key()?;
         self.contents.rotation = Some(Rotation::Overlap { begun: now, next, next_ssh });
         Ok(())
     }

@@ -17,7 +17,6 @@ use hpke::kem::DhP256HkdfSha256;
 use hpke::{Deserializable as _, Kem, OpModeS, Serializable as _};
 use p256::pkcs8::{Document, EncodePrivateKey, EncodePublicKey, SecretDocument};
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
-use ring::rand::SecureRandom;
 use zeroize::Zeroizing;
 
 use super::rsa_key::derive_rsa_key;
@@ -31,19 +30,13 @@ pub(super) struct Sealer<'a> {
     keyring: &'a Keyring,
     secrets: &'a SecretReader,
     now: u64,
-    rng: &'a dyn SecureRandom,
     authorities: BTreeMap<String, Authority>,
     trust_bundles: BTreeMap<String, String>,
 }
 
 impl<'a> Sealer<'a> {
-    pub(super) fn new(
-        keyring: &'a Keyring,
-        secrets: &'a SecretReader,
-        now: u64,
-        rng: &'a dyn SecureRandom,
-    ) -> Self {
-        Self { keyring, secrets, now, rng, authorities: BTreeMap::new(), trust_bundles: BTreeMap::new() }
+    pub(super) fn new(keyring: &'a Keyring, secrets: &'a SecretReader, now: u64) -> Self {
+        Self { keyring, secrets, now, authorities: BTreeMap::new(), trust_bundles: BTreeMap::new() }
     }
 
     /// Returns `manifest` with newly issued files in `sealed`, for each component that has `secrets`.
@@ -93,7 +86,7 @@ impl<'a> Sealer<'a> {
             let authority = self.authorities.entry(request.authority.clone());
             let authority =
                 authority.or_insert_with(|| Authority::derive(seeds.active(), &request.authority));
-            let issued = authority.issue(request, self.now, not_after, self.rng)?;
+            let issued = authority.issue(request, self.now, not_after)?;
             let key = issued.private_key_pem();
             add(format!("{name}.key"), key.as_str().to_owned());
             add(format!("{name}.pem"), [issued.certificate.pem.as_str(), key.as_str()].concat());

@@ -16,7 +16,6 @@ use castrum_model::settings::Settings;
 use castrum_model::trust::{JoinRequest, JoinToken, signing_input};
 use castrum_provider::SecretReader;
 use castrum_provider::{Publication, UserData};
-use ring::rand::SystemRandom;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
 use super::certificate::NODE_LIFETIME;
@@ -32,7 +31,6 @@ const TOKEN_LIFETIME: u64 = 4 * 3600;
 /// A cluster's keyring, with the operations that a run needs.
 pub struct Trust {
     file: KeyringFile,
-    rng: SystemRandom,
     /// The public keys as of `open` or the last `advance_rotation`.
     keys: RwLock<Arc<PublicKeys>>,
     tls: OnceLock<ClientTls>,
@@ -44,10 +42,8 @@ impl Trust {
     /// Opens the keyring. New nodes accept SSH logins with `authorized_keys` in addition to Castrum's key.
     pub fn open(file: KeyringFile, authorized_keys: Vec<String>) -> Result<Self, KeyringError> {
         let keys = RwLock::new(Arc::new(file.open()?.keys()?));
-        let rng = SystemRandom::new();
         Ok(Self {
             file,
-            rng,
             keys,
             tls: OnceLock::new(),
             authorized_keys,
@@ -114,7 +110,7 @@ impl Trust {
             let now = unix_seconds();
             let keys = keyring.keys().map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
             if keys.renewal_due(node, Timestamp(now * 1000)).is_some() {
-                keyring.renew(&identity, NODE_LIFETIME, now, &self.rng)?;
+                keyring.renew(&identity, NODE_LIFETIME, now)?;
             }
             let joined = keyring.enrolled_key(node);
             joined.map(|joined| keyring.node_keys(joined)).ok_or_else(|| EnrollError::Unknown(node.clone()))
@@ -147,13 +143,13 @@ impl Trust {
     /// Returns the public keys as they would be if a rotation started now. Saves nothing.
     pub fn preview_rotation(&self) -> Result<PublicKeys, KeyringError> {
         let mut keyring = self.file.open()?;
-        keyring.begin_rotation(unix_seconds(), &self.rng)?;
+        keyring.begin_rotation(unix_seconds())?;
         Ok(keyring.keys()?)
     }
 
     /// Generates new keys and starts a rotation. Fails if one is already in progress.
     pub fn begin_rotation(&self) -> Result<(), KeyringError> {
-        self.file.update(|keyring| Ok(keyring.begin_rotation(unix_seconds(), &self.rng)?))
+        self.file.update(|keyring| Ok(keyring.begin_rotation(unix_seconds())?))
     }
 
     /// Returns the node's latest certificate, if it was renewed after the node joined.
@@ -168,7 +164,7 @@ impl Trust {
 
     /// Issues a new client certificate and key for the CLI on every call. Nothing is saved.
     pub fn identity(&self) -> Result<ClientIdentity, KeyringError> {
-        Ok(self.file.open()?.issue_installer(unix_seconds(), &self.rng)?)
+        Ok(self.file.open()?.issue_installer(unix_seconds())?)
     }
 
     pub fn enrollment(&self, node: &NodeName) -> Result<Option<EnrollmentRecord>, KeyringError> {
@@ -221,13 +217,13 @@ impl Trust {
     /// Enrolls a node that proves possession of its join token. Returns its certificate in PEM after saving the keyring.
     pub fn admit(&self, request: &JoinRequest, role: Role, address: IpAddr) -> Result<String, EnrollError> {
         let identity = NodeIdentity { node: request.statement.node.clone(), role, addresses: vec![address] };
-        self.file.update(|keyring| Ok(keyring.enroll(request, &identity, unix_seconds(), &self.rng)?.pem))
+        self.file.update(|keyring| Ok(keyring.enroll(request, &identity, unix_seconds())?.pem))
     }
 
     /// Adds the secret files of each manifest's components, encrypted for its node, and signs the manifest.
     pub fn sign(&self, publications: &[Publication]) -> Result<Vec<SignedManifest>, KeyringError> {
         let (keyring, secrets) = self.file.open_with_secrets(&self.secrets)?;
-        let mut sealer = Sealer::new(&keyring, &secrets, unix_seconds(), &self.rng);
+        let mut sealer = Sealer::new(&keyring, &secrets, unix_seconds());
         let sign = |publication: &Publication| {
             let manifest = sealer.seal(&publication.manifest)?;
             let text = serde_json::to_string(&manifest).unwrap_or_default();

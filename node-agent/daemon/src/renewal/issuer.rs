@@ -7,7 +7,6 @@ use castrum_model::secrets::SEEDS_FILE;
 use castrum_model::wire::{Certificates, RenewalRequest};
 use castrum_pki::x509::pem_to_der;
 use castrum_pki::{Authority, PkiError, Seeds};
-use ring::rand::SystemRandom;
 use zeroize::Zeroizing;
 
 use crate::clock::wall_clock;
@@ -49,7 +48,7 @@ pub(crate) fn issue(
         let found = authorities.find_map(|authority| Some((authority.certified_key(&old)?, authority)));
         let (key, authority) = found.ok_or(PkiError::UnknownIssuer)?;
 
-        let certificate = authority.certify(&key, declared, issued, not_after, &SystemRandom::new())?;
+        let certificate = authority.certify(&key, declared, issued, not_after)?;
         renewed.insert(name.clone(), certificate.pem);
     }
     Ok(renewed)

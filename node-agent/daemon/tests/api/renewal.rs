@@ -18,7 +18,6 @@ use castrum_model::secrets::{CertificateRequest, CertificateUsage, SecretFiles};
 use castrum_model::wire::RenewalRequest;
 use castrum_pki::{Authority, Seeds};
 use rcgen::{KeyPair, PublicKeyData as _};
-use ring::rand::SystemRandom;
 
 use crate::world::{Node, TestCluster, TestRequest, empty_component, send, with_deadline};
 
@@ -68,10 +67,9 @@ impl Fixture {
         let state = NodeState { manifest: Some(signed.clone()), ..NodeState::default() };
         fs::write(paths.state_file(), serde_json::to_vec(&state).unwrap()).unwrap();
 
-        let rng = SystemRandom::new();
-        let seeds = Seeds::generate(now() - 2 * YEAR, &rng).unwrap();
+        let seeds = Seeds::generate(now() - 2 * YEAR).unwrap();
         let authority = Authority::derive(seeds.active(), "api");
-        let expired = authority.issue(&subject("stolen"), now() - 2 * YEAR, now() - YEAR, &rng).unwrap();
+        let expired = authority.issue(&subject("stolen"), now() - 2 * YEAR, now() - YEAR).unwrap();
 
         let secrets = paths.active().join("thing/secrets");
         fs::create_dir_all(&secrets).unwrap();
@@ -167,7 +165,7 @@ async fn master_refuses_a_node_with_another_time() {
 #[tokio::test]
 async fn renewal_stays_with_the_old_ca_until_a_rotation_retires_it() {
     let mut fixture = Fixture::new().await;
-    fixture.seeds.add(now(), &SystemRandom::new()).unwrap();
+    fixture.seeds.add(now()).unwrap();
     fixture.seeds.activate_newest();
     fixture.store_seeds();
 

@@ -31,7 +31,6 @@ use castrum_reconcile::fleet::identify::{
 use castrum_reconcile::reach;
 use castrum_state::keyring::Seeds;
 use castrum_state::keyring::trust::{Trust, unix_seconds};
-use ring::rand::SystemRandom;
 
 use crate::access::context::ClusterAccess as _;
 use crate::access::fleet::real_fleet;
@@ -281,7 +280,7 @@ impl<'a> Discovery<'a> {
             let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.record.pins.cluster_id);
             let former = agreed.iter().filter_map(|known| self.identified.authorities.get(known).cloned());
             let file = writable_keyring(self.context, &self.record)?;
-            file.create_replacement(former.collect(), seeds, unix_seconds(), &SystemRandom::new())?;
+            file.create_replacement(former.collect(), seeds, unix_seconds())?;
         }
         self.context.trust(&self.record.pins.cluster_id)
     }

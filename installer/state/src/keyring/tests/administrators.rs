@@ -71,11 +71,11 @@ impl Team {
 
     fn create(&self, names: &[&str]) -> Keyring {
         let file = self.file(names[0]).with_initial_administrators(self.list(names));
-        file.create(NOW, &rng()).expect("a keyring")
+        file.create(NOW).expect("a keyring")
     }
 
     fn set(&self, by: &str, names: &[&str]) -> Result<(), KeyringError> {
-        self.file(by).set_administrators(&self.list(names), &BTreeSet::new(), NOW, &rng())
+        self.file(by).set_administrators(&self.list(names), &BTreeSet::new(), NOW)
     }
 
     /// Runs the documented command with the private key `name`.
@@ -135,7 +135,7 @@ fn removal_changes_the_generated_passwords_that_are_not_in_use() {
     let file = team.file("ada");
     let remove = |remaining: &[&str], kept: &[&str]| {
         let kept: BTreeSet<String> = kept.iter().map(|name| (*name).to_owned()).collect();
-        file.set_administrators(&team.list(remaining), &kept, NOW, &rng()).expect("removed");
+        file.set_administrators(&team.list(remaining), &kept, NOW).expect("removed");
         for stage in [RotationStage::Overlap, RotationStage::Reissue] {
             file.update(|keyring| keyring.advance_rotation(stage, []).map_err(KeyringError::from))
                 .expect("the next stage");
@@ -183,7 +183,7 @@ fn keyring_that_an_attacker_encrypts_to_the_administrators_is_refused() {
     let team = Team::new();
     let forgery = team.path("forgery");
     let forger = team.file_at(&forgery, "cy", None).with_initial_administrators(team.list(&["ada", "cy"]));
-    forger.create(NOW, &rng()).expect("a keyring");
+    forger.create(NOW).expect("a keyring");
     assert!(team.file_at(&forgery, "ada", None).open().is_ok(), "the forgery is a valid keyring for ada");
 
     let imported = team.file("ada").import(&forgery, &fs::read(&forgery).expect("a keyring"));
@@ -222,7 +222,7 @@ fn identity_of_the_masters_opens_the_keyring_until_an_administrator_is_removed()
 #[test]
 fn key_file_is_replaced_by_administrators_and_back() {
     let team = Team::new();
-    let created = team.file("ada").create(NOW, &rng()).expect("a keyring");
+    let created = team.file("ada").create(NOW).expect("a keyring");
     let with_key_file = fs::read(team.path("keyring")).expect("a keyring");
     assert_eq!(team.pin(), None);
 

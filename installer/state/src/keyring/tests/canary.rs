@@ -89,15 +89,15 @@ fn leak_search_detects_exposed_secrets() {
 #[test]
 fn no_public_type_prints_a_secret() {
     let mut keyring = keyring_with_known_secrets();
-    keyring.begin_rotation(NOW, &rng()).expect("begun");
+    keyring.begin_rotation(NOW).expect("begun");
     let mut secrets = secrets_of(&keyring);
     let token = keyring.offer_token(&name("masters-1"), 1, NOW + HOUR, NOW).expect("a token");
     secrets.push(token.expose().to_string());
-    let installer = keyring.issue_installer(NOW, &rng()).expect("an identity");
+    let installer = keyring.issue_installer(NOW).expect("an identity");
     secrets.extend(encodings(&private_key(&installer).secret_der()[36..68]));
     let applicant = JoiningNode::new();
     let request = applicant.request("masters-1", &token);
-    let issued = keyring.enroll(&request, &identity("masters-1"), NOW, &rng()).expect("a certificate");
+    let issued = keyring.enroll(&request, &identity("masters-1"), NOW).expect("a certificate");
     let fixture = KeyringFixture::new();
     let unlock = Unlock::Passphrase(Passphrase::new(PASSPHRASE.into()).expect("a passphrase"));
     let file = KeyringFile::new(fixture.path(), cluster(), unlock);
@@ -152,12 +152,12 @@ fn no_error_prints_a_secret() {
     let mut wrong = JoiningNode::new().request("masters-1", &token);
     wrong.statement.csr.push(0);
     for (request, node) in [(&wrong, "masters-1"), (&wrong, "masters-2")] {
-        let error = keyring.enroll(request, &identity(node), NOW, &rng()).expect_err("a refusal");
+        let error = keyring.enroll(request, &identity(node), NOW).expect_err("a refusal");
         errors.push((render_error(&error), error.hint()));
     }
     let fixture = KeyringFixture::new();
     let file = fixture.file();
-    file.create(NOW, &rng()).expect("a keyring");
+    file.create(NOW).expect("a keyring");
     for contents in [
         // Correctly encrypted content with a secret in an unexpected field.
         serde_json::json!({ "cluster": PASSPHRASE, "join_key": STANDARD.encode(JOIN_KEY) }),
@@ -185,7 +185,7 @@ fn no_error_prints_a_secret() {
 fn no_file_holds_a_secret_in_the_clear() {
     let fixture = KeyringFixture::new();
     let file = fixture.file();
-    file.create(NOW, &rng()).expect("a keyring");
+    file.create(NOW).expect("a keyring");
     let token = file.update::<_, EnrollError>(|keyring| {
         *keyring = keyring_with_known_secrets();
         keyring.offer_token(&name("masters-1"), 1, NOW + HOUR, NOW)

@@ -66,7 +66,7 @@ fn check_chain(
 
 fn issue(keyring: &Keyring, csr: &[u8], now: u64) -> IssuedCertificate {
     let key = NodeKey::from_der(csr).expect("a key");
-    keyring.issue_leaf(&key, &identity("masters-1"), 365 * DAY, now, &rng()).expect("a certificate")
+    keyring.issue_leaf(&key, &identity("masters-1"), 365 * DAY, now).expect("a certificate")
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn agent_certificates_are_not_valid_as_clients_or_for_a_master_name() {
     for role in [Role::Agent, Role::PublicAgent] {
         let key = NodeKey::from_der(&JoiningNode::new().csr()).expect("a key");
         let identity = NodeIdentity { role, ..identity("agents-1") };
-        let issued = keyring.issue_leaf(&key, &identity, 365 * DAY, NOW, &rng()).expect("a certificate");
+        let issued = keyring.issue_leaf(&key, &identity, 365 * DAY, NOW).expect("a certificate");
         let check = |subject, usage| check(&keyring, &issued.der, subject, usage, NOW);
         assert_eq!(check("agents-1", KeyUsage::server_auth()), Ok(()));
         assert!(check("agents-1", KeyUsage::client_auth()).is_err(), "{role}");
@@ -116,7 +116,7 @@ fn agent_certificates_are_not_valid_as_clients_or_for_a_master_name() {
 #[test]
 fn admin_certificates_do_not_chain_to_the_cluster_ca() {
     let keyring = keyring();
-    let issued = keyring.issue_admin(CLI_DNS, 600, NOW, &rng()).expect("an identity").certificate;
+    let issued = keyring.issue_admin(CLI_DNS, 600, NOW).expect("an identity").certificate;
     assert_eq!(issued.not_after, NOW + 600);
     let checked = check_chain(&keyring, &issued.der, &[], KeyUsage::client_auth(), NOW);
     assert_eq!(checked, Err(webpki::Error::UnknownIssuer));
@@ -178,7 +178,7 @@ fn certificate_from_another_cluster_is_rejected() {
 #[test]
 fn cli_client_certificate_is_valid_for_a_day() {
     let keyring = keyring();
-    let installer = keyring.issue_installer(NOW, &rng()).expect("an identity");
+    let installer = keyring.issue_installer(NOW).expect("an identity");
     let der = &installer.certificate.der;
     let client = |at| check(&keyring, der, CLI_DNS, KeyUsage::client_auth(), at);
     assert_eq!((client(NOW), client(NOW + 23 * HOUR)), (Ok(()), Ok(())));
@@ -190,7 +190,7 @@ fn cli_client_certificate_is_valid_for_a_day() {
     let chain = || vec![CertificateDer::from(installer.certificate.der.clone())];
     let loaded = rustls::sign::CertifiedKey::from_der(chain(), private_key(&installer), &provider);
     assert!(loaded.is_ok(), "the key belongs to the certificate");
-    let other = keyring.issue_installer(NOW, &rng()).expect("an identity");
+    let other = keyring.issue_installer(NOW).expect("an identity");
     assert!(rustls::sign::CertifiedKey::from_der(chain(), private_key(&other), &provider).is_err());
     let read_back = KeyPair::from_pem(&installer.private_key_pem()).expect("a key");
     assert_eq!(read_back.serialized_der(), private_key(&installer).secret_der());
@@ -256,17 +256,17 @@ fn no_certificate_outlives_the_ca() {
     assert!((NOW + 3650 * DAY..NOW + 3660 * DAY).contains(&end));
     let late = issue(&keyring, &JoiningNode::new().csr(), end - DAY);
     assert_eq!(late.not_after, end);
-    assert!(matches!(keyring.issue_installer(end, &rng()), Err(IssueError::Pki(PkiError::AuthorityExpired))));
+    assert!(matches!(keyring.issue_installer(end), Err(IssueError::Pki(PkiError::AuthorityExpired))));
 }
 
 #[test]
 fn a_clock_that_is_wrong_by_decades_is_refused() {
     for now in [0, NOW - 20 * 365 * DAY, u64::MAX] {
         assert!(
-            matches!(Keyring::generate(cluster(), now, &rng()), Err(IssueError::Pki(PkiError::Clock(at))) if at == now)
+            matches!(Keyring::generate(cluster(), now), Err(IssueError::Pki(PkiError::Clock(at))) if at == now)
         );
     }
-    assert!(matches!(keyring().issue_installer(5, &rng()), Err(IssueError::Pki(PkiError::Clock(5)))));
+    assert!(matches!(keyring().issue_installer(5), Err(IssueError::Pki(PkiError::Clock(5)))));
 }
 
 #[test]

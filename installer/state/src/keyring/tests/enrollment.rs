@@ -14,7 +14,7 @@ fn offered() -> (Keyring, JoinToken) {
 
 fn enroll(keyring: &mut Keyring, request: &JoinRequest, now: u64) -> Result<IssuedCertificate, EnrollError> {
     let before = keyring.enrollment(&name("masters-1")).cloned();
-    let result = keyring.enroll(request, &identity("masters-1"), now, &rng());
+    let result = keyring.enroll(request, &identity("masters-1"), now);
     if result.is_err() {
         assert_eq!(keyring.enrollment(&name("masters-1")).cloned(), before, "a refusal changes nothing");
     }
@@ -74,11 +74,11 @@ fn only_the_node_that_the_token_names_may_join() {
     let node = JoiningNode::new();
     let wrong = |result| matches!(result, Err(EnrollError::Proof { source: TrustError::WrongProof, .. }));
     assert!(wrong(enroll(&mut keyring, &node.request("masters-1", &second), NOW)));
-    let stolen_name = keyring.enroll(&node.request("masters-2", &token), &identity("masters-2"), NOW, &rng());
+    let stolen_name = keyring.enroll(&node.request("masters-2", &token), &identity("masters-2"), NOW);
     assert!(wrong(stolen_name));
     let other_machine = enroll(&mut keyring, &node.request("masters-2", &second), NOW);
     assert!(matches!(other_machine, Err(EnrollError::OtherNode { .. })));
-    let unknown = keyring.enroll(&node.request("masters-3", &token), &identity("masters-3"), NOW, &rng());
+    let unknown = keyring.enroll(&node.request("masters-3", &token), &identity("masters-3"), NOW);
     assert!(matches!(unknown, Err(EnrollError::Unknown(_))));
     assert!(matches!(keyring.token(&name("masters-3")), Err(EnrollError::Unknown(_))));
 }
@@ -145,7 +145,7 @@ fn replaced_machine_cannot_rejoin() {
     assert!(matches!(as_new, Err(EnrollError::Proof { .. })));
     let future = enroll(&mut keyring, &old.statement("masters-1", 3).prove(&second), NOW);
     assert!(matches!(future, Err(EnrollError::OtherIncarnation { requested: 3, current: 2, .. })));
-    let renewed = keyring.renew(&identity("masters-1"), 365 * DAY, NOW, &rng());
+    let renewed = keyring.renew(&identity("masters-1"), 365 * DAY, NOW);
     assert!(matches!(renewed, Err(EnrollError::NotEnrolled(_))));
     let back = keyring.offer_token(&node, 1, EXPIRES, NOW);
     assert!(matches!(back, Err(EnrollError::OtherIncarnation { requested: 1, current: 2, .. })));
@@ -159,18 +159,18 @@ fn enrolled_node_gets_new_certificates_only_for_its_enrolled_key() {
     let (mut keyring, token) = offered();
     let node = JoiningNode::new();
     let late = EXPIRES + 300 * DAY;
-    let before = keyring.renew(&identity("masters-1"), 365 * DAY, NOW, &rng());
+    let before = keyring.renew(&identity("masters-1"), 365 * DAY, NOW);
     assert!(matches!(before, Err(EnrollError::NotEnrolled(_))));
     enroll(&mut keyring, &node.request("masters-1", &token), NOW).expect("a certificate");
 
-    let renewed = keyring.renew(&identity("masters-1"), 365 * DAY, late, &rng()).expect("a certificate");
+    let renewed = keyring.renew(&identity("masters-1"), 365 * DAY, late).expect("a certificate");
     assert_eq!(renewed.not_after, late + 365 * DAY);
     let key = keyring.enrollment(&name("masters-1")).and_then(|record| record.key.clone()).expect("a key");
     assert_eq!((key.serial, key.joined), (renewed.serial, NOW));
     assert!(key.host_keys.contains(HOST_KEY), "renewal keeps the pinned host keys");
 
     assert_eq!(key.public_key, rcgen::PublicKeyData::subject_public_key_info(&node.key));
-    let elsewhere = keyring.renew(&identity("masters-2"), 365 * DAY, NOW, &rng());
+    let elsewhere = keyring.renew(&identity("masters-2"), 365 * DAY, NOW);
     assert!(matches!(elsewhere, Err(EnrollError::NotEnrolled(_))));
 }
 

@@ -40,7 +40,7 @@ impl KeyringFixture {
     }
 
     pub(super) fn with_keyring(self) -> Self {
-        self.file().create(NOW, &rng()).expect("a keyring");
+        self.file().create(NOW).expect("a keyring");
         self
     }
 
@@ -74,7 +74,7 @@ fn replacement_keyring_has_new_keys_and_records_old_cas() {
     let lost = KeyringFixture::new().with_keyring();
     let next = KeyringFixture::new();
     let before = lost.file().open().expect("a keyring");
-    next.file().create_replacement(vec![before.ca_pem()], None, NOW, &rng()).expect("a keyring");
+    next.file().create_replacement(vec![before.ca_pem()], None, NOW).expect("a keyring");
     let after = next.file().open().expect("a keyring");
     assert_eq!((after.cluster(), after.former_cas()), (before.cluster(), &[before.ca_pem()][..]));
     assert_ne!(after.ca_pem(), before.ca_pem());
@@ -106,13 +106,13 @@ fn payload_start(file: &[u8]) -> usize {
 #[test]
 fn keyring_round_trips() {
     let fixture = KeyringFixture::new();
-    let created = fixture.file().create(NOW, &rng()).expect("a keyring");
+    let created = fixture.file().create(NOW).expect("a keyring");
     let token = offer(&fixture.file(), "masters-1").expect("a token");
     let back = fixture.file().open().expect("a keyring");
     assert_eq!((back.ca_der(), back.verifying_key()), (created.ca_der(), created.verifying_key()));
     assert_eq!(back.ssh_public_line().expect("a line"), created.ssh_public_line().expect("a line"));
     assert_eq!(back.token(&name("masters-1")).expect("a token").expose(), token.expose());
-    assert!(back.issue_installer(NOW, &rng()).is_ok());
+    assert!(back.issue_installer(NOW).is_ok());
     assert_eq!(back.sign("manifest", b"x"), created.sign("manifest", b"x"));
 }
 
@@ -131,17 +131,17 @@ fn existing_keyring_is_not_overwritten() {
     assert!(matches!(fixture.file().open(), Err(KeyringError::Missing { .. })));
     assert!(matches!(offer(&fixture.file(), "a-1"), Err(EnrollError::Keyring(KeyringError::Missing { .. }))));
     assert!(!fixture.file().exists().expect("a directory"));
-    let created = fixture.file().open_or_create(NOW, &rng()).expect("a keyring");
+    let created = fixture.file().open_or_create(NOW).expect("a keyring");
     assert!(fixture.file().exists().expect("a directory"));
-    assert!(matches!(fixture.file().create(NOW, &rng()), Err(KeyringError::Exists { .. })));
-    assert_eq!(fixture.file().open_or_create(NOW, &rng()).expect("a keyring").ca_der(), created.ca_der());
+    assert!(matches!(fixture.file().create(NOW), Err(KeyringError::Exists { .. })));
+    assert_eq!(fixture.file().open_or_create(NOW).expect("a keyring").ca_der(), created.ca_der());
 }
 
 #[test]
 fn only_the_correct_passphrase_opens_the_keyring() {
     let fixture = KeyringFixture::new();
     let file = fixture.with_passphrase("correct horse");
-    let created = file.create(NOW, &rng()).expect("a keyring");
+    let created = file.create(NOW).expect("a keyring");
     assert!(!fixture.key().exists(), "no key file is created when a passphrase is used");
     offer(&file, "masters-1").expect("a token");
     let back = fixture.with_passphrase("correct horse\n").open().expect("a keyring");
@@ -167,7 +167,7 @@ fn only_the_correct_passphrase_opens_the_keyring() {
 fn updates_reuse_the_key_that_the_passphrase_protects() {
     let fixture = KeyringFixture::new();
     let wrapped = || fixture.with_passphrase("x").load().expect("a keyring").1.wrapped;
-    fixture.with_passphrase("x").create(NOW, &rng()).expect("a keyring");
+    fixture.with_passphrase("x").create(NOW).expect("a keyring");
     let before = wrapped();
     offer(&fixture.with_passphrase("x"), "masters-1").expect("a token");
     assert!(before.is_some() && wrapped() == before);
@@ -243,7 +243,7 @@ fn wrong_cluster_version_and_format_give_distinct_errors() {
     assert!(matches!(newer, KeyringError::NewerFormat { found: 3, supported: 2, .. }));
     let older = fixture.open_corrupted(swap_text("castrum-keyring 2 ", "castrum-keyring 0 "));
     assert!(matches!(older, KeyringError::Altered { .. }));
-    let inside = Keyring::generate("ba9876543210".parse().expect("an id"), NOW, &rng()).expect("a keyring");
+    let inside = Keyring::generate("ba9876543210".parse().expect("an id"), NOW).expect("a keyring");
     overwrite_encrypted(&fixture, &serde_json::to_vec(&inside.contents).expect("json"));
     assert!(matches!(fixture.file().open(), Err(KeyringError::Unreadable { .. })));
     for text in ["hello", "{}", "\n", "\0\0\0\0"] {
@@ -325,7 +325,7 @@ fn unusable_keyring_path_gives_a_read_or_write_error() {
     let fixture = KeyringFixture::new().with_keyring();
     let below_a_file =
         KeyringFile::new(fixture.path().join("keyring"), cluster(), Unlock::KeyFile(fixture.key()));
-    assert!(matches!(below_a_file.create(NOW, &rng()), Err(KeyringError::Write { .. })));
+    assert!(matches!(below_a_file.create(NOW), Err(KeyringError::Write { .. })));
     let directory = KeyringFile::new(fixture.dir.path(), cluster(), Unlock::KeyFile(fixture.key()));
     assert!(matches!(directory.open(), Err(KeyringError::Read { .. })));
 }

@@ -17,7 +17,6 @@ use castrum_model::names::{ClusterId, NodeName, Role};
 use castrum_model::trust::{JoinRequest, JoinStatement, JoinToken, Nonce};
 use castrum_pki::PkiError;
 use rcgen::{CertificateParams, KeyPair};
-use ring::rand::SystemRandom;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::*;
@@ -37,10 +36,6 @@ fn private_key(identity: &ClientIdentity) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(identity.key.bytes().to_vec()).into()
 }
 
-fn rng() -> SystemRandom {
-    SystemRandom::new()
-}
-
 fn cluster() -> ClusterId {
     "0123456789ab".parse().expect("an id")
 }
@@ -50,7 +45,7 @@ fn name(text: &str) -> NodeName {
 }
 
 fn keyring() -> Keyring {
-    Keyring::generate(cluster(), NOW, &rng()).expect("a keyring")
+    Keyring::generate(cluster(), NOW).expect("a keyring")
 }
 
 fn identity(node: &str) -> NodeIdentity {

@@ -63,7 +63,7 @@ fn child_process_that_issues_tokens() {
 #[test]
 fn concurrent_processes_lose_no_updates() {
     let fixture = KeyringFixture::new();
-    fixture.file().create(NOW, &rng()).expect("a keyring");
+    fixture.file().create(NOW).expect("a keyring");
     let groups = ["a", "b", "c", "d"];
     let mut offerers: Vec<TokenProcess> =
         groups.iter().map(|group| TokenProcess::start(fixture.dir.path(), group, 15)).collect();
@@ -80,7 +80,7 @@ fn concurrent_processes_lose_no_updates() {
 #[test]
 fn killed_process_loses_no_acknowledged_update() {
     let fixture = KeyringFixture::new();
-    let first = fixture.file().create(NOW, &rng()).expect("a keyring");
+    let first = fixture.file().create(NOW).expect("a keyring");
     for (round, stop) in [0_u32, 1, 2, 5, 9, 14].into_iter().enumerate() {
         let group = format!("g{round}");
         let mut offerer = TokenProcess::start(fixture.dir.path(), &group, 10_000);
@@ -109,11 +109,7 @@ fn concurrent_creators_get_the_same_keyring() {
     let fixture = KeyringFixture::new();
     let cas: Vec<Vec<u8>> = std::thread::scope(|scope| {
         let makers: Vec<_> = (0..8)
-            .map(|_| {
-                scope.spawn(|| {
-                    fixture.file().open_or_create(NOW, &rng()).expect("a keyring").ca_der().to_vec()
-                })
-            })
+            .map(|_| scope.spawn(|| fixture.file().open_or_create(NOW).expect("a keyring").ca_der().to_vec()))
             .collect();
         makers.into_iter().map(|maker| maker.join().expect("no panic")).collect()
     });

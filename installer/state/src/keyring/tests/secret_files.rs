@@ -30,7 +30,7 @@ fn files(keyring: &Keyring, role: Role) -> Files {
         certificates: [("client".to_owned(), client)].into(),
         ..SecretFiles::default()
     };
-    Sealer::new(keyring, &castrum_provider::SecretReader::Local(".".into()), NOW, &rng())
+    Sealer::new(keyring, &castrum_provider::SecretReader::Local(".".into()), NOW)
         .files(&wanted, role, NOW + DAY)
         .expect("files")
 }
@@ -68,7 +68,7 @@ fn certificate_has_all_organizations_and_is_valid_only_for_its_authority_and_lif
 fn adjacent_rotation_stages_interoperate_and_old_encryption_keys_remain() {
     let mut keyring = keyring();
     let mut stages = vec![files(&keyring, Role::Agent)];
-    keyring.begin_rotation(NOW, &rng()).expect("a rotation");
+    keyring.begin_rotation(NOW).expect("a rotation");
     for stage in [RotationStage::Overlap, RotationStage::Reissue] {
         stages.push(files(&keyring, Role::Agent));
         keyring.advance_rotation(stage, []).expect("the next stage");
@@ -95,7 +95,7 @@ fn only_masters_get_the_seeds_which_reproduce_the_same_bytes_in_a_new_keyring() 
     let mut recovered = keyring();
     assert!(!files(&lost, Role::PublicAgent).contains_key("seeds.json"));
     let outdated = files(&lost, Role::Master);
-    lost.begin_rotation(NOW, &rng()).expect("a rotation");
+    lost.begin_rotation(NOW).expect("a rotation");
     let current = files(&lost, Role::Master);
     let copies = [&current, &outdated].map(|files| Seeds::parse(&files["seeds.json"]).expect("seeds"));
     recovered.contents.seeds = Seeds::most_recent(copies.into()).expect("seeds");
@@ -114,7 +114,7 @@ fn rsa_key_of_a_seed_is_valid_for_openssl_and_never_changes() {
     keyring.contents.seeds = Seeds::parse(&seeds).expect("seeds");
     let secrets = [("token".to_owned(), SecretType::RsaSigningKey)].into();
     let wanted = SecretFiles { secrets, ..SecretFiles::default() };
-    let files = Sealer::new(&keyring, &castrum_provider::SecretReader::Local(".".into()), NOW, &rng())
+    let files = Sealer::new(&keyring, &castrum_provider::SecretReader::Local(".".into()), NOW)
         .files(&wanted, Role::Agent, NOW)
         .expect("files");
 

@@ -45,7 +45,7 @@ fn age_decrypts_the_keyring_and_the_backup_keys() {
         let commands = commands.replace("~/.config", "config").replace("CLUSTER_ID", cluster().as_str());
         let plaintext = || fs::read(dir.join("plaintext")).expect("the output of age");
 
-        let keyring = file.create(NOW, &rng()).expect("a keyring");
+        let keyring = file.create(NOW).expect("a keyring");
         run(dir, &commands.replace("FILE", ".castrum/keyring"));
         assert!(plaintext() == serde_json::to_vec(&keyring.contents).expect("json"));
 
