@@ -14,6 +14,7 @@ use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ImageSpec, ListedHost, Size};
 use castrum_model::settings::Settings;
+use itertools::Itertools as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -24,6 +25,7 @@ use crate::software::{BundleConfig, Release, RepositoryCredentials};
 use crate::watch::WatchPolicy;
 
 /// One cluster, as its blueprint declares it.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Blueprint {
     pub name: ClusterName,
@@ -49,21 +51,17 @@ pub struct Blueprint {
     pub preflight: PreflightConfig,
     pub limits: Limits,
     /// `certificates.lifetime`, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_lifetime: Option<u64>,
     pub access: Access,
     /// The public keys to which the keyring is encrypted, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub administrators: BTreeMap<String, String>,
     /// The remote state backend. `None` means the local `.castrum/` directory.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<StateBackendConfig>,
     /// The scheduled backups. `None` means that no backup leaves the cluster by itself.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
     #[serde(default, skip_serializing_if = "Alerts::is_empty")]
     pub alerts: Alerts,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub https: Option<Https>,
     #[serde(default)]
     pub watch: WatchPolicy,
@@ -74,14 +72,8 @@ impl Blueprint {
     pub fn zones(&self, site: &SiteName) -> Vec<String> {
         let listed = self.sites.get(site).map_or_default(|declared| declared.common_settings().zones);
         let groups = self.groups.values().filter(|group| group.site == *site);
-        let group_zones = groups.flat_map(|group| group.zones.iter().map(String::as_str));
-        let mut zones: Vec<String> = Vec::new();
-        for zone in listed.iter().map(String::as_str).chain(group_zones) {
-            if !zones.iter().any(|known| known == zone) {
-                zones.push(zone.to_owned());
-            }
-        }
-        zones
+        let group_zones = groups.flat_map(|group| &group.zones);
+        listed.iter().chain(group_zones).unique().cloned().collect()
     }
 
     /// The image that a group's machines boot from. The group's `image` or `os` overrides both fields of its site.
@@ -95,10 +87,8 @@ impl Blueprint {
 
     /// The CPU architecture that all masters have.
     pub fn master_architecture(&self) -> Architecture {
-        self.groups
-            .values()
-            .find(|group| group.role == Role::Master)
-            .map_or_default(|group| group.architecture)
+        let masters = self.groups.values().find(|group| group.role == Role::Master);
+        masters.map_or_default(|group| group.architecture)
     }
 
     /// The kinds of the declared nodes, for each CPU architecture other than that of the masters.
@@ -370,7 +360,6 @@ pub struct Limits {
     /// at a time.
     pub max_unavailable: u32,
     /// `rollout.maxUnavailable`, if it is a percentage. [`Self::for_agents`] turns it into the number.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_unavailable_percent: Option<u64>,
     /// `rollout.minReady`: how long a group's first updated agent node must stay healthy before the rest.
     pub min_ready_seconds: u32,

@@ -145,47 +145,41 @@ pub struct Component {
     #[serde(default)]
     pub roles: BTreeSet<Role>,
     /// In place of `roles`: the component runs on public agents, and on the groups with `ingress: true`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     pub ingress: bool,
     /// The setting that enables the component, as `SETTING` or `COMPONENT.SETTING`. If its value is `false`, `none`
     /// or empty, the component is left out and dropped from the `requires` of others. A leading `!` inverts this. With a
     /// trailing `=VALUE`, only that value enables the component.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub enabled_by: Option<String>,
     /// The components that must be healthy, on every node that runs them, before this one starts.
     #[serde(default)]
     pub requires: BTreeSet<ComponentName>,
     /// The components that must run their new bundle on every master before this one gets its own.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(default)]
     pub upgrade_after: BTreeSet<ComponentName>,
     /// Whether dependents need only a majority of this component's nodes to be healthy, rather than all.
     #[serde(default)]
     pub quorum: bool,
     /// The source of the component's files, if it has any.
-    #[serde(default)]
     pub source: Option<Source>,
     /// Files of the stack's conda `packages` that join a `deb` source and use its libraries. For each package, maps a path
     /// in the bundle, which the source must `keep`, to a path in the package.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub conda_files: BTreeMap<String, BTreeMap<String, String>>,
     /// The files that replace `source` if the blueprint selects a version that has no package.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub upstream: Vec<UpstreamFile>,
     /// Packs the source's files as a container image. The bundle then holds only the OCI archive `image.tar`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<OciImage>,
     /// The system account that runs the component. Defaults to root.
-    #[serde(default)]
     pub account: Option<String>,
     /// The certificates and keys that the component finds in `{{secrets}}`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<ComponentCredentials>,
     /// Data directories, which are created before the first start and survive upgrades.
     #[serde(default)]
     pub directories: Vec<DataDirectory>,
     /// The data that workloads store on a node through this component, as a noun phrase such as `the data in local
     /// volumes`. The plan shows it as a warning when it removes or replaces an agent or another schedulable node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload_data: Option<String>,
     /// The ports that it listens on.
     #[serde(default)]
@@ -201,43 +195,37 @@ pub struct Component {
     pub config: BTreeMap<String, String>,
     /// Files that the process reads only on its first start, as a map from file path to template path. They
     /// are installed under `{{bootstrapConfig}}`, and changes to them, such as a new member list, cause no restart.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub bootstrap_config: BTreeMap<String, String>,
     /// Files that change without a restart or a rollout, such as peer lists, as a map from file path to template
     /// path. They are installed under `{{liveConfig}}`.
     /// The template under the key `*` renders a YAML map of further paths to their contents.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub live_config: BTreeMap<String, String>,
     /// The path of the systemd unit template. Without a unit or a `task`, the component has no process.
-    #[serde(default)]
     pub unit: Option<String>,
     /// The path of a script template that replaces `unit`. It runs with `sh -eu` as root until it succeeds, and again
     /// at boot and whenever its inputs change.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<String>,
     /// The changes on the node that restart the unit, besides those of the component's own files.
-    #[serde(default)]
     pub restart_on: Option<RestartTriggers>,
     /// Kernel modules to load before each start of the unit. A module that cannot be loaded is skipped.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub modules: Vec<String>,
     /// Kernel parameters to set before each start of the unit. The unit fails if one cannot be set.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     pub sysctls: BTreeMap<String, Value>,
     /// The scripts that add and remove masters as members at run time. Without them, the membership is fixed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<MemberScripts>,
     /// The health checks, in addition to the unit being active.
     #[serde(default)]
     pub checks: Vec<CheckTemplate>,
     /// The backup scripts. Without them, the component is not backed up.
-    #[serde(default)]
     pub backup: Option<BackupScripts>,
     /// Rules that classify changes whose impact cannot be inferred from the templates.
     #[serde(default)]
     pub changes: ChangeRules,
     /// The scripts that cordon and drain a node, if the component runs workloads.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityScripts>,
 }
 
@@ -246,13 +234,11 @@ pub struct Component {
 /// Without a rule, the class depends on where a value is used. Process configuration causes a restart. Values that
 /// only checks use are applied live.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct ChangeRules {
     /// Rules by setting name.
-    #[serde(default)]
     pub settings: BTreeMap<String, SettingRule>,
     /// The allowed version transitions. By default, all are allowed.
-    #[serde(default)]
     pub versions: Option<VersionRule>,
 }
 
@@ -261,7 +247,6 @@ pub struct ChangeRules {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct SettingRule {
     /// The change class. If omitted, it is inferred from where the setting is used.
-    #[serde(default)]
     pub class: Option<ChangeClass>,
     /// Whether the change can be rolled back.
     #[serde(default)]
@@ -300,7 +285,6 @@ pub struct DataDirectory {
     /// An absolute path.
     pub path: String,
     /// The owner. Defaults to the component's account, or root if there is none.
-    #[serde(default)]
     pub owner: Option<String>,
     /// The mode in octal, as in `0750`.
     #[serde(default = "default_mode")]

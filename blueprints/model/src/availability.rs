@@ -32,15 +32,14 @@ impl Availability {
 }
 
 /// An operator's cordon or drain request, as pinned in the lock file.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinnedAvailability {
     pub desired: Availability,
     pub since: Timestamp,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The drain timeout in seconds; `None` uses the blueprint's `timeouts.drain`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_seconds: Option<u32>,
     /// Whether a drain counts as finished, instead of failed, if workloads still run after the timeout.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -49,16 +48,15 @@ pub struct PinnedAvailability {
 
 /// A node's progress towards its desired availability. Omitted from the status of a node that is active and has
 /// no availability change in progress.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AvailabilityStatus {
     pub desired: Availability,
     /// Whether a master has set the availability and, for a drain, no workload is left.
     pub reached: bool,
     /// The number of workloads on the node; `None` if they were not counted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workload: Option<u32>,
     /// One line on why the availability has not been reached.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
 

@@ -6,11 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::names::NodeName;
 
 /// The hooks of a group. Each runs as root with `sh -eu`.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hooks {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
     /// The time limit of each hook.
     pub timeout_seconds: u32,

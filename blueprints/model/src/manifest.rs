@@ -57,6 +57,7 @@ pub const PKI_DIR: &str = "/var/lib/castrum/pki";
 const NO_MACHINE: &str = "none";
 
 /// The complete desired state of one node.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
@@ -68,7 +69,6 @@ pub struct Manifest {
     /// The machine that this manifest is for, as reported in the node's status; `None` matches any machine. A
     /// replacement with the same node name rejects the manifest, because it does not have its predecessor's
     /// memberships.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
     /// The manifest's sequence number for this node. It grows with every change of content.
     pub generation: u64,
@@ -81,28 +81,23 @@ pub struct Manifest {
     /// The masters, sorted by name. The node fetches manifests and blobs from them and sends them its status.
     pub masters: Vec<Peer>,
     /// The requirements that the machine must meet before anything is installed; `None` if there are none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preflight: Option<Arc<Preflight>>,
     /// Nodes that are marked as failed. Preflight failures between this node and one of them do not block
     /// this node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub failed_peers: BTreeSet<NodeName>,
     /// When a change counts as good and when the node rolls it back. With `None`, the node never rolls back.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bake: Option<BakePolicy>,
     #[serde(default, skip_serializing_if = "Availability::is_active")]
     pub availability: Availability,
     /// The node's certificate and trusted keys; `None` keeps those that it joined with.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Arc<Credentials>>,
     /// The blueprint's `certificates.lifetime`, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_lifetime: Option<u64>,
     /// The blueprint's `access.authorizedKeys`: SSH public keys that may log in as the user `castrum`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorized_keys: Vec<String>,
     /// The commands to run before and after a change of the components.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hooks: Option<Arc<Hooks>>,
     /// Membership changes that this node must perform once, by component.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -307,6 +302,7 @@ impl Peer {
 }
 
 /// The desired state of one component on one node.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ComponentManifest {
@@ -316,8 +312,10 @@ pub struct ComponentManifest {
     /// The components on the same node that must run before this one.
     pub requires: BTreeSet<ComponentName>,
     /// The archive with the component's files; `None` if it has no files.
+    #[serialize_always]
     pub bundle: Option<Blob>,
     /// The system account that the component runs as; `None` means root.
+    #[serialize_always]
     pub account: Option<String>,
     pub directories: Vec<DirectoryManifest>,
     /// Rendered config files, by path in the config tree.
@@ -332,28 +330,23 @@ pub struct ComponentManifest {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub live_config: BTreeMap<String, String>,
     /// The rendered systemd unit `castrum-<name>.service`.
+    #[serialize_always]
     pub unit: Option<String>,
     pub checks: Vec<Check>,
     /// A snapshot to restore the component's data from, once.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreManifest>,
     /// The scripts that cordon and drain a node in this component.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityScripts>,
     /// The digest of the node credentials that the process reads; `None` if it reads none, or if they are
     /// unchanged since the node joined.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
     /// The number of the node's last OS update. It is part of every component, because a reboot interrupts them all.
     /// A node installs its distribution's updates when the number grows.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os_update: Option<u32>,
     /// Describes the files in the component's `secrets` directory. They are issued again when `credentials` changes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<SecretFiles>,
     /// The files that `secrets` describes. They are added when the manifest is signed and differ each time, so no
     /// digest covers them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed: Option<Sealed>,
     /// The digest that a node's status reports as applied. Only [`Self::with_digest`] computes it. It covers
     /// none of `restore`, `bootstrap_config` and `live_config`.
@@ -517,52 +510,45 @@ pub enum Assertion {
 }
 
 /// An HTTP request and its expected response.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct HttpAssertion {
     /// The URL to request.
     pub url: String,
     /// The files for an `https` URL. Without them, the node's own certificate and the cluster CA are used.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<Box<TlsFiles>>,
     /// The expected status code; any 2xx if left out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
     /// The JSON pointer (RFC 6901) to the value in the response.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pointer: Option<String>,
     /// The expected value at `pointer`, or at `each` in every element of that list.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub equals: Option<Value>,
     /// The JSON pointer to the value to check in every element of the list at `pointer`. That list must not be empty.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
     /// With `each`: only elements that match are checked.
-    #[serde(default, rename = "where", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "where")]
     pub filter: Option<Box<ElementFilter>>,
     /// Expects the value at `pointer` to be missing, null or empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub absent: bool,
     /// Detects the leader. The JSON pointer to the node's own name: the node is the leader if that equals the
     /// value at `pointer`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leads: Option<String>,
     /// A JSON body to send with `POST`. Without a body, the method is `GET`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Value>,
 }
 
 /// The paths of the PEM files for a TLS connection.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
     /// The CA certificates that the server's certificate is verified against.
     pub ca: String,
     /// The client certificate; `None` connects without one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
     /// The private key of `certificate`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
 }
 

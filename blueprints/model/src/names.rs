@@ -83,10 +83,16 @@ pub(crate) use text_type;
 macro_rules! name {
     ($(#[$doc:meta])* $type:ident, $kind:literal) => {
         name!($(#[$doc])* $type, $kind, is_label, LABEL_RULE);
+
+        impl Borrow<str> for $type {
+            fn borrow(&self) -> &str {
+                &self.0
+            }
+        }
     };
     ($(#[$doc:meta])* $type:ident, $kind:literal, $is_valid:path, $rule:expr) => {
         $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, derive_more::Display)]
         #[serde(try_from = "String")]
         pub struct $type(Arc<str>);
 
@@ -109,19 +115,7 @@ macro_rules! name {
             }
         }
 
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&self.0)
-            }
-        }
-
         text_type!($type);
-
-        impl Borrow<str> for $type {
-            fn borrow(&self) -> &str {
-                &self.0
-            }
-        }
     };
 }
 
@@ -181,11 +175,13 @@ fn is_cluster_id(text: &str) -> bool {
     text.len() == 12 && is_hex(text)
 }
 
-/// A SHA-256 digest (FIPS 180-4) as 64 hexadecimal digits. Clones share the allocation, because digests are
-/// copied very often.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
-#[serde(try_from = "String")]
-pub struct Digest(Arc<[u8; 64]>);
+name!(
+    /// A SHA-256 digest (FIPS 180-4) as 64 hexadecimal digits.
+    Digest,
+    "sha256 digest",
+    is_digest,
+    "64 hexadecimal digits in lower case"
+);
 
 impl Digest {
     pub fn of(bytes: &[u8]) -> Self {
@@ -199,15 +195,7 @@ impl Digest {
 
     /// Wraps the 32 raw bytes of a digest that was computed elsewhere.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
-        let mut digits = [0; 64];
-        for (pair, byte) in digits.as_chunks_mut::<2>().0.iter_mut().zip(bytes) {
-            pair.copy_from_slice(&hex_pair(byte));
-        }
-        Self(Arc::new(digits))
-    }
-
-    pub fn as_str(&self) -> &str {
-        std::str::from_utf8(&*self.0).expect("hexadecimal digits are ASCII")
+        Self(hex(&bytes).into())
     }
 
     /// The first 12 digits, for display and for directory names that also contain a component name.
@@ -216,29 +204,9 @@ impl Digest {
     }
 }
 
-impl Serialize for Digest {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
-    }
+fn is_digest(text: &str) -> bool {
+    text.len() == 64 && is_hex(text)
 }
-
-impl FromStr for Digest {
-    type Err = NameError;
-    fn from_str(text: &str) -> Result<Self, NameError> {
-        match <[u8; 64]>::try_from(text.as_bytes()) {
-            Ok(digits) if is_hex(text) => Ok(Self(Arc::new(digits))),
-            _ => Err(NameError::new("sha256 digest", text, "64 hexadecimal digits in lower case")),
-        }
-    }
-}
-
-impl fmt::Display for Digest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
-text_type!(Digest);
 
 /// Identifies a resource within its cluster by site, kind and name, as in `here/machine/masters-1`.
 ///

@@ -47,8 +47,8 @@ pub fn suite_in(os_release: &str) -> Option<&str> {
 /// The CPU architecture that bundles and the node agent are built for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[derive(strum::Display)]
-#[strum(serialize_all = "lowercase")]
+#[derive(strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase", const_into_str)]
 pub enum Architecture {
     #[default]
     Amd64,
@@ -79,10 +79,7 @@ impl Architecture {
 
     /// The name that Debian packages and container images use.
     pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Amd64 => "amd64",
-            Self::Arm64 => "arm64",
-        }
+        self.into_str()
     }
 
     /// The name that `uname -m` prints.

@@ -36,7 +36,7 @@ pub use resources::RESOURCES_SCRIPT;
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[derive(strum::Display, strum::VariantArray)]
+#[derive(strum::Display, strum::VariantArray, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum PreflightCategory {
     Cpus,

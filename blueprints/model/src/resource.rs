@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -61,14 +60,12 @@ pub struct Capabilities {
 }
 
 /// Destructive side effects of creating or removing a machine, such as `overwrites the data on the root disk`.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineWarnings {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remove: Option<String>,
     /// Why the provider will refuse to update the existing machine to the blueprint's settings, and what to do instead.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
 }
 
@@ -410,23 +407,22 @@ impl ListedHost {
 }
 
 /// One resource as the provider observed it.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObservedResource {
     /// The resource's path, read from its label.
     pub path: ResourcePath,
     pub id: String,
     /// The digest of the spec that was last applied to the resource; `None` if the provider reports none.
+    #[serialize_always]
     pub spec: Option<Digest>,
     /// Whether the resource is fully created and not being deleted.
     pub ready: bool,
     /// Why the resource is not ready. On a ready resource: that another one has the same label.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<ObservedMachine>,
     /// The IP address or DNS name at which clients reach a load balancer or an address resource.
     /// For a network that exists only inside one machine, that machine's address in it. The nodes' firewalls admit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }
 
@@ -447,15 +443,14 @@ pub struct ObservedMachine {
 }
 
 /// How a cloud's controller manager and CSI driver identify a machine.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct CloudInstance {
     /// The `spec.providerID` of its Node, such as `aws:///eu-central-1a/i-0123456789abcdef0`.
     pub provider_id: String,
     /// The name that its Node must have; `None` if any name works.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_name: Option<String>,
     /// Its Node's label `topology.kubernetes.io/zone`; `None` if that is the zone of the blueprint.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
 }
 
@@ -540,7 +535,7 @@ impl ExistingMachine {
 /// A machine property that can differ from the desired spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum MachineProperty {
     Cpus,
@@ -557,19 +552,5 @@ impl MachineProperty {
 
     pub fn as_str(self) -> &'static str {
         self.into()
-    }
-}
-
-/// A string is not the name of a machine property.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a machine property")]
-pub struct UnknownProperty(String);
-
-impl FromStr for MachineProperty {
-    type Err = UnknownProperty;
-
-    fn from_str(text: &str) -> Result<Self, UnknownProperty> {
-        let named = Self::ALL.into_iter().find(|property| property.as_str() == text);
-        named.ok_or_else(|| UnknownProperty(text.to_owned()))
     }
 }

@@ -14,6 +14,7 @@ use crate::trust::Validity;
 use crate::wireguard;
 
 /// The state of one node, as reported by its node agent.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeStatus {
     /// The version of the status format, currently 1.
@@ -24,10 +25,8 @@ pub struct NodeStatus {
     pub incarnation: String,
     pub agent_version: String,
     /// The digest of the running node agent binary.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Digest>,
     /// A node agent update that failed; the node continues with the previous binary.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_agent_update: Option<FailedAgentUpdate>,
     /// The kernel's boot ID, which changes on every reboot.
     pub boot_id: String,
@@ -40,6 +39,7 @@ pub struct NodeStatus {
     /// The generation of the accepted manifest; 0 before the first one.
     pub generation: u64,
     /// The content digest of the manifest in effect: the accepted one, or the last good one after a rollback.
+    #[serialize_always]
     pub content: Option<Digest>,
     pub components: BTreeMap<ComponentName, ComponentStatus>,
     /// The blobs that the node has verified and serves.
@@ -48,24 +48,18 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<CertificateUse, Validity>,
     /// Why certificates that are due have not been renewed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal_error: Option<String>,
     /// The digest of the credentials that the node agent was started with; `None` if it still uses the
     /// credentials that the node joined with.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
     /// The latest preflight report; `None` if no checks have run.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preflight: Option<PreflightReport>,
     /// The change that the node rolled back. The node runs its previous configuration until a newer manifest
     /// arrives.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rolled_back: Option<RolledBack>,
     /// The state that a batch rollback of the node's last change would restore.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_target: Option<RollbackTarget>,
     /// The progress of a cordon, drain or uncordon; `None` if the node is active and none is in progress.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityStatus>,
     /// Whether the node has yet to finish an OS update, and may therefore reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -74,13 +68,10 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_required: bool,
     /// The state of the tunnel; `None` unless it runs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard: Option<wireguard::Report>,
     /// An error that prevents the whole node from converging.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// When `problem` began, by the node's clock.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem_since: Option<Timestamp>,
 }
 
@@ -236,17 +227,16 @@ impl std::fmt::Display for RollbackReason {
 }
 
 /// The state of one component on one node.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ComponentStatus {
     /// The [`digest`](crate::manifest::ComponentManifest::digest) that the node runs or is converging to.
     pub applied: Digest,
     /// The digest of the live config that the node has or is converging to; `None` if the component has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live_config: Option<Digest>,
     pub phase: Phase,
     pub since: Timestamp,
     /// One line on what the component is waiting for, or why it fails.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     pub checks: BTreeMap<String, CheckResult>,
     /// How often systemd has restarted the component's unit.
@@ -255,16 +245,13 @@ pub struct ComponentStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub crash_loop: bool,
     /// When the component's failure began. `None` if it is healthy or starting, or began to fail while a change bakes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_onset: Option<FailureOnset>,
     /// The last journal lines of the component's unit, kept until the component is healthy again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
     /// The ID of the last completed restore.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<String>,
     /// The serial of the last member operation (adding, promoting or removing a member) that this node completed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_member_operation: Option<u64>,
 }
 

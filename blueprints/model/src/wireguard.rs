@@ -65,16 +65,15 @@ pub struct PeerList {
 }
 
 /// One entry of a [`PeerList`].
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ListedNode {
     pub site: SiteName,
     /// The node's address in the cluster. The nodes of its site also send the encrypted packets there.
     pub address: Ipv4Addr,
     /// The address at which the nodes of other sites reach a master. `None` for an agent, which may be behind any NAT.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Ipv4Addr>,
     /// `None` until the node has reported a key. No traffic flows to it meanwhile.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<PublicKey>,
 }
 

@@ -8,7 +8,9 @@ mod https;
 mod watch;
 
 use castrum_model::diagnostic::did_you_mean;
+use castrum_model::preflight::PreflightCategory;
 use itertools::Itertools;
+use strum::VariantNames as _;
 
 use super::formats::StringFormat;
 use super::types::{Field, Map, Presence, Record, Shape, listed};
@@ -890,21 +892,7 @@ static PREFLIGHT: Record = Record {
     title: "the `preflight` section",
     fields: &[Field {
         key: "ignore",
-        shape: Shape::List(&Shape::Choice(&[
-            "cpus",
-            "memory",
-            "disk",
-            "inodes",
-            "kernel",
-            "ports",
-            "reach",
-            "mtu",
-            "clock",
-            "conflicts",
-            "os",
-            "routes",
-            "firewall",
-        ])),
+        shape: Shape::List(&Shape::Choice(PreflightCategory::VARIANTS)),
         presence: Presence::Default("[]"),
         description: "The preflight checks whose failures are only warnings. The cluster may not work on a machine \
              that fails them.",

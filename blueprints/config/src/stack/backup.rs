@@ -37,7 +37,6 @@ impl Stack {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct BackupScripts {
     /// The package whose version identifies the data format. Defaults to the stack's version.
-    #[serde(default)]
     pub engine: Option<String>,
     /// Writes a consistent copy of the data to the file `snapshot`, and prints a summary as a one-line JSON
     /// object.

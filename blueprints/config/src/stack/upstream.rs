@@ -32,13 +32,10 @@ pub struct UpstreamProject {
     /// The path of the file with the SHA-256 of `{path}` in `{version}`: the bare digest, or the output of `sha256sum`.
     pub checksums: String,
     /// The Go module, without a suffix such as `/v2`, under which vulnerability databases list the project.
-    #[serde(default)]
     pub go_module: Option<String>,
     /// The default version.
-    #[serde(default)]
     pub version: Option<String>,
     /// The versions that work with the stack's templates, such as `>=3.5.24, <3.7`.
-    #[serde(default)]
     pub supported: Option<String>,
 }
 
@@ -69,7 +66,6 @@ pub struct UpstreamFile {
     #[serde(default, skip_serializing)]
     pub arch_names: BTreeMap<String, String>,
     /// For a program that is not in an archive, its path in the bundle.
-    #[serde(default)]
     pub executable: Option<String>,
     /// How many leading path parts of the archive are dropped.
     #[serde(default)]

@@ -66,32 +66,20 @@ struct Evaluator<'a> {
 }
 
 impl Evaluator<'_> {
-    /// Records a failure and returns it for further changes. The failure is an error, unless the blueprint ignores
-    /// its category.
+    /// Records an error, or a warning if the blueprint ignores its category. Returns it for further changes.
     fn error(&mut self, category: PreflightCategory, message: String, hint: &str) -> &mut PreflightFailure {
-        let ignored = self.requirements.ignored.contains(&category);
-        let severity = if ignored { Severity::Warning } else { Severity::Error };
-        let message = if ignored { format!("{message} (ignored by the blueprint)") } else { message };
-        self.failures.push(PreflightFailure {
-            category,
-            severity,
-            message,
-            hint: hint.to_owned(),
-            peer: None,
-        });
-        self.failures.last_mut().expect("a failure was just added")
+        if self.requirements.ignored.contains(&category) {
+            return self.warning(category, format!("{message} (ignored by the blueprint)"), hint);
+        }
+        let severity = Severity::Error;
+        let hint = hint.to_owned();
+        self.failures.push_mut(PreflightFailure { category, severity, message, hint, peer: None })
     }
 
-    fn warning(
-        &mut self,
-        category: PreflightCategory,
-        message: String,
-        hint: String,
-        peer: Option<&NodeName>,
-    ) {
+    fn warning(&mut self, category: PreflightCategory, message: String, hint: &str) -> &mut PreflightFailure {
         let severity = Severity::Warning;
-        let peer = peer.cloned();
-        self.failures.push(PreflightFailure { category, severity, message, hint, peer });
+        let hint = hint.to_owned();
+        self.failures.push_mut(PreflightFailure { category, severity, message, hint, peer: None })
     }
 
     fn not_measured(&mut self, category: PreflightCategory, subject: &str) {
@@ -136,7 +124,7 @@ impl Evaluator<'_> {
                 if measured * 100 < required * MEMORY_TOLERANCE_PERCENT {
                     self.error(category, message, hint);
                 } else {
-                    self.warning(category, message, hint.to_owned(), None);
+                    self.warning(category, message, hint);
                 }
             }
             _ => {}
@@ -186,7 +174,7 @@ impl Evaluator<'_> {
             // Several features may share a warning, which is then reported once.
             let is_reported = self.failures.iter().any(|failure| failure.message.starts_with(warning));
             if !is_reported && let Some((cause, hint)) = unmet_kernel_requirement(kernel, measured) {
-                self.warning(category, format!("{warning}: {cause}"), hint, None);
+                self.warning(category, format!("{warning}: {cause}"), &hint);
             }
         }
     }
@@ -238,7 +226,7 @@ impl Evaluator<'_> {
                 message.push_str(", and larger packets are dropped silently");
                 hint.push_str("; allow ICMP \"fragmentation needed\" messages, or TCP connections may hang");
             }
-            self.warning(PreflightCategory::Mtu, message, hint, Some(peer));
+            self.warning(PreflightCategory::Mtu, message, &hint).peer = Some(peer.clone());
         }
 
         if *between_masters && rtt_ms > MASTER_RTT_WARNING_MS {
@@ -246,7 +234,7 @@ impl Evaluator<'_> {
             let hint = format!(
                 "keep the masters within {MASTER_RTT_WARNING_MS} ms of each other, or etcd writes slowly and may lose its leader"
             );
-            self.warning(PreflightCategory::Reach, message, hint, Some(peer));
+            self.warning(PreflightCategory::Reach, message, &hint).peer = Some(peer.clone());
         }
     }
 

@@ -1,12 +1,13 @@
 //! Machine requirements of single components, and their sum for a role.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Conflict, Platform, PreflightCategory};
-use crate::names::{ComponentName, GroupName, NodeName, Role, SiteName};
+use crate::names::{ComponentName, GroupName, NodeName, Role, SiteName, text_type};
 use crate::network::Port;
 
 /// The machine requirements of one component, as declared in the stack.
@@ -46,7 +47,7 @@ pub struct Recommendation {
 }
 
 /// A required kernel feature.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 pub enum KernelRequirement {
     /// Support for a file system: `filesystem:overlay`.
@@ -93,19 +94,7 @@ impl FromStr for KernelRequirement {
     }
 }
 
-impl TryFrom<String> for KernelRequirement {
-    type Error = KernelRequirementError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<KernelRequirement> for String {
-    fn from(requirement: KernelRequirement) -> Self {
-        requirement.to_string()
-    }
-}
+text_type!(KernelRequirement);
 
 /// A port that a component will listen on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
