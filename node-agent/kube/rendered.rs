@@ -25,7 +25,7 @@ pub fn live_file(component: &str, file: &str) -> String {
     let blueprint = check(&document::read("cluster.yaml", BLUEPRINT.as_bytes())).unwrap().blueprint;
     let stack =
         Stack::read(&stacks::files("kubernetes").unwrap()).unwrap().without_disabled(&blueprint.stack);
-    let stack = stack.with_backup(blueprint.backup.clone()).with_https(blueprint.https.clone());
+    let stack = stack.with_sections(&blueprint);
     let inputs = RenderInputs {
         cluster: ClusterId::from_bytes([1; 6]),
         name: blueprint.name.clone(),

@@ -237,12 +237,8 @@ impl<'a> Validator<'a> {
         for (name, check) in &self.raw.checks {
             if custom_check_name(name).parse::<ComponentName>().is_err() {
                 let message = "the name is too long: the check is deployed as the component `check-NAME`";
-                self.key_error(
-                    Code::BadValue,
-                    steps!["checks", name.as_str()],
-                    message,
-                    "use a shorter name",
-                );
+                let hint = "use a shorter name";
+                self.key_error(Code::BadValue, steps!["checks", name.as_str()], message, hint);
             }
             if check.as_ref().is_some_and(|check| check.roles.is_empty()) {
                 let message = "no node would run the check";

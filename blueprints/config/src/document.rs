@@ -21,7 +21,7 @@ mod tree;
 mod types;
 mod validate;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::diagnostic::is_unprintable;
 use serde_json::Value;
@@ -63,6 +63,14 @@ pub struct Problem {
     pub code: Code,
     pub message: String,
     pub hint: Option<String>,
+}
+
+impl Problem {
+    /// A problem with the value at the path `keys`.
+    pub fn new(keys: &[&str], code: Code, message: impl Into<String>, hint: &str) -> Self {
+        let keys = keys.iter().map(ToString::to_string).collect();
+        Self { keys, code, message: message.into(), hint: Some(hint.to_owned()) }
+    }
 }
 
 /// Parses `bytes` as the blueprint file named `file`. Never fails: [`check`](crate::check::check) reports the
@@ -136,7 +144,7 @@ impl Document {
 
     /// The names of the entries of the top-level map `section` that have any of `keys`. Unlike [`Self::contains`] for each
     /// entry, this reads the map only once.
-    pub(crate) fn entries_with(&self, section: &str, keys: &[&str]) -> std::collections::BTreeSet<&str> {
+    pub(crate) fn entries_with(&self, section: &str, keys: &[&str]) -> BTreeSet<&str> {
         let entries =
             self.root.iter().filter_map(|root| root.entry(section)).flat_map(|map| map.value.entries());
         let matching = entries.filter(|entry| keys.iter().any(|key| entry.value.entry(key).is_some()));

@@ -35,13 +35,14 @@ pub fn overlaps(
         }
 
         for (name, site) in &blueprint.sites {
-            let keys = ["sites", name.as_str(), "settings", "cidr"].map(str::to_owned);
+            let keys = ["sites", name.as_str(), "settings", "cidr"];
             let path = keys.join(".");
             if let Some(cidr) = site.common_settings().cidr {
-                problems.extend(overlap(cidr, one.range).then(|| {
+                if overlap(cidr, one.range) {
                     let message = format!("the range {cidr} of site `{name}` overlaps {one}");
-                    conflict(keys.into(), message, format!("change `{path}`, or {}", one.hint()))
-                }));
+                    let hint = format!("change `{path}`, or {}", one.hint());
+                    problems.push(Problem::new(&keys, Code::Conflict, message, &hint));
+                }
             } else if let Some(pool) = default_pools.get(name).filter(|pool| overlap(**pool, one.range)) {
                 let message = format!("site `{name}` takes its range from {pool}, which overlaps {one}");
                 let hint =
@@ -71,9 +72,9 @@ impl VirtualAddress<'_> {
     /// The error at this setting. `cause` continues the sentence "the virtual address 10.0.0.9".
     pub fn conflict(&self, cause: &str) -> Problem {
         let Self { address, component, setting } = self;
-        let keys = ["stack", "settings", component.as_str(), setting].map(str::to_owned);
+        let message = format!("the virtual address {address} {cause}");
         let hint = format!("choose an unused address in the subnet of the nodes that run `{component}`");
-        conflict(keys.into(), format!("the virtual address {address} {cause}"), hint)
+        Problem::new(&["stack", "settings", component.as_str(), setting], Code::Conflict, message, &hint)
     }
 }
 
@@ -126,10 +127,9 @@ fn listed_machines(blueprint: &Blueprint, ranges: &[ContainerRange]) -> Vec<Prob
             for (field, address) in fields {
                 let Some(address) = address else { continue };
                 let Some(range) = ranges.iter().find(|range| range.contains(address)) else { continue };
-                let keys =
-                    ["groups", name.as_str(), "machines", &index.to_string(), field].map(str::to_owned);
+                let keys = ["groups", name.as_str(), "machines", &index.to_string(), field];
                 let message = format!("the address {address} is in {range}");
-                problems.push(conflict(keys.into(), message, range.hint()));
+                problems.push(Problem::new(&keys, Code::Conflict, message, &range.hint()));
             }
         }
     }

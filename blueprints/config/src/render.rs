@@ -304,13 +304,11 @@ impl Renderer {
 
         let prepare = |name| PreparedComponent::new(name, stack, blueprint, inputs);
         let components = stack.components.keys().map(|name| (name.clone(), prepare(name))).collect();
-        let hosts = crate::host_variables::variables(&blueprint.groups);
-        let firewall = Firewall::new(blueprint, stack);
         Ok(Self {
             components,
             templates,
-            hosts,
-            firewall,
+            hosts: crate::host_variables::variables(&blueprint.groups),
+            firewall: Firewall::new(blueprint, stack),
             has_wireguard: stack.has_wireguard(),
             secrets: stack.secrets.clone(),
         })
@@ -471,10 +469,8 @@ impl Renderer {
     /// The setting that an upgrade gate of `name` lists in `repairedBy`, with its desired value.
     pub fn repair_setting(&self, name: &ComponentName, gate: &str) -> Option<(&str, &Value)> {
         let setting = self.checks(name).find(|check| check.name == gate)?.repaired_by.as_deref()?;
-        Some((
-            setting,
-            self.components[name].constants[&Architecture::default()].get("settings")?.get(setting)?,
-        ))
+        let constants = &self.components[name].constants[&Architecture::default()];
+        Some((setting, constants.get("settings")?.get(setting)?))
     }
 
     /// Whether the instances of `name` on the masters hold shared state, so that each one's health matters to the others.
@@ -500,12 +496,11 @@ impl Renderer {
             samples.extend((1..=group.count.min(7)).map(|number| (NodeName::of(name, number), name, group)));
         }
 
-        let address = SAMPLE_ADDRESS;
         let nodes = samples.iter().map(|(name, group_name, group)| NodeContext {
             name,
             role: group.role,
             architecture: group.architecture,
-            address,
+            address: SAMPLE_ADDRESS,
             group: group_name.as_str(),
             site: group.site.as_str(),
             zone: group.zones.first().map(String::as_str),
@@ -631,7 +626,7 @@ impl Session<'_> {
     ) -> Result<Rendered, RenderError> {
         let sharing = self.classes.sharing(name, node);
         match sharing {
-            Sharing::Shared(component) => Ok(ClassComponent::for_node(component, identity)),
+            Sharing::Shared(component) => Ok(component.for_node(identity)),
             Sharing::Impossible => self.render_one(name, node),
             Sharing::Unused => {
                 *sharing = Sharing::UsedOnce;
@@ -877,8 +872,7 @@ mod tests {
 
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
-        let stack = stack.with_backup(blueprint.backup.clone()).with_alerts(blueprint.alerts.clone());
-        let stack = stack.with_https(blueprint.https.clone());
+        let stack = stack.with_sections(blueprint);
         let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
             defaults_version: Some(1),

@@ -19,26 +19,21 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
             ("schedulable", group.schedulable.is_some()),
             ("ingress", group.kind() != NodeKind::from(group.role) && !has_ingress),
         ];
-        let ignored = fields.into_iter().filter(|(field, is_set)| *is_set && !is_read(field));
-        problems.extend(ignored.map(|(field, _)| Problem {
-            keys: ["groups", name.as_str(), field].map(str::to_owned).into(),
-            code: Code::Conflict,
-            message: format!(
-                "the stack `{}` does not support `{field}`: none of its templates reads it",
-                stack.name
-            ),
-            hint: Some(format!("remove `{field}`")),
-        }));
+        let mut refuse = |field: &str, message: String, hint: &str| {
+            problems.push(Problem::new(&["groups", name.as_str(), field], Code::Conflict, message, hint));
+        };
+
+        let stack_name = &stack.name;
+        for (field, _) in fields.into_iter().filter(|(field, is_set)| *is_set && !is_read(field)) {
+            let message = format!(
+                "the stack `{stack_name}` does not support `{field}`: none of its templates reads it"
+            );
+            refuse(field, message, &format!("remove `{field}`"));
+        }
         if group.autoscale.is_some() && !stack.kubernetes {
-            problems.push(Problem {
-                keys: ["groups", name.as_str(), "autoscale"].map(str::to_owned).into(),
-                code: Code::Conflict,
-                message: format!(
-                    "`autoscale` follows Kubernetes pods, which the stack `{}` lacks",
-                    stack.name
-                ),
-                hint: Some("set `count` instead".to_owned()),
-            });
+            let message =
+                format!("`autoscale` follows Kubernetes pods, which the stack `{stack_name}` lacks");
+            refuse("autoscale", message, "set `count` instead");
         }
     }
 
@@ -46,12 +41,9 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
     // `check` already warns about a cluster that has only masters.
     let has_agents = populated().any(|group| group.role != Role::Master);
     if has_agents && is_read("schedulable") && !populated().any(Group::is_schedulable) {
-        problems.push(Problem {
-            keys: vec!["groups".to_owned()],
-            code: Code::Advice,
-            message: "no node is schedulable, so the cluster cannot run workloads".to_owned(),
-            hint: Some("add a group with `role: agent`, or set `schedulable: true` on a group".to_owned()),
-        });
+        let message = "no node is schedulable, so the cluster cannot run workloads";
+        let hint = "add a group with `role: agent`, or set `schedulable: true` on a group";
+        problems.push(Problem::new(&["groups"], Code::Advice, message, hint));
     }
 
     problems.extend(small_ranges(blueprint, stack));
@@ -64,12 +56,9 @@ fn small_ranges(blueprint: &Blueprint, stack: &Stack) -> impl Iterator<Item = Pr
     container_ranges(blueprint, stack).into_iter().filter_map(move |range| {
         let prefix = stack.declared_component(&range.component)?.settings[&range.setting].node_prefix?;
         let capacity = 1_u32 << prefix.saturating_sub(range.range.prefix_len());
-        (nodes > capacity).then(|| Problem {
-            keys: vec!["groups".to_owned()],
-            code: Code::Advice,
-            message: format!("only {capacity} of the {nodes} nodes get a /{prefix} from {range}"),
-            hint: Some("choose a larger range before you create the cluster".to_owned()),
-        })
+        let message = format!("only {capacity} of the {nodes} nodes get a /{prefix} from {range}");
+        let hint = "choose a larger range before you create the cluster";
+        (nodes > capacity).then(|| Problem::new(&["groups"], Code::Advice, message, hint))
     })
 }
 

@@ -78,23 +78,19 @@ pub fn check_backup(blueprint: &Blueprint, stack: &Stack) -> Option<Problem> {
     if blueprint.backup.is_none() || stack.runs(KubernetesComponent::Backup) {
         return None;
     }
-    Some(Problem {
-        keys: vec!["backup".to_owned()],
-        code: Code::Conflict,
-        message: format!(
-            "the stack `{}` takes no scheduled backups, because it lacks the Kubernetes stack's component `backup`",
-            stack.name
-        ),
-        hint: Some("remove the section, and run `castrum backup create` from a timer".to_owned()),
-    })
+    let message = format!(
+        "the stack `{}` takes no scheduled backups, because it lacks the Kubernetes stack's component `backup`",
+        stack.name
+    );
+    let hint = "remove the section, and run `castrum backup create` from a timer";
+    Some(Problem::new(&["backup"], Code::Conflict, message, hint))
 }
 
 /// Checks `stack.version`, `stack.channel` and `stack.sources`.
 fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     let mut problems = check_projects(choice, stack);
-    let mut report = |parent: &[&str], key: &str, message: String, hint: &str| {
-        let keys = parent.iter().copied().chain([key]).map(str::to_owned).collect();
-        problems.push(Problem { keys, code: Code::BadValue, message, hint: Some(hint.to_owned()) });
+    let mut report = |keys: &[&str], message: String, hint: &str| {
+        problems.push(Problem::new(keys, Code::BadValue, message, hint));
     };
 
     if let Some(version) = &choice.version
@@ -106,12 +102,12 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
             (None, available) => format!("use one of {}", available.join(", ")),
         };
         let message = format!("the stack `{}` has no version {version}", stack.name);
-        report(&["stack"], "version", message, &hint);
+        report(&["stack", "version"], message, &hint);
     }
 
     if choice.channel.is_some() && stack.packages.is_empty() && stack.versions.is_empty() {
         let message = format!("the stack `{}` has no conda packages", stack.name);
-        report(&["stack"], "channel", message, "remove `stack.channel`");
+        report(&["stack", "channel"], message, "remove `stack.channel`");
     }
 
     for (name, source) in &choice.sources {
@@ -120,14 +116,14 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
                 let known = stack.components.iter().filter(|(_, component)| component.source.is_some());
                 let known: Vec<&str> = known.map(|(name, _)| name.as_str()).collect();
                 let message = format!("the stack has no component `{name}` with a source");
-                report(&["stack", "sources"], name, message, &format!("use one of {}", known.join(", ")));
+                report(&["stack", "sources", name], message, &format!("use one of {}", known.join(", ")));
             }
             Some(component) if component.changes.versions.is_some() && source.version.is_none() => {
                 let message = format!(
                     "the source of `{name}` needs a `version`, because the stack restricts its upgrades"
                 );
                 let hint = "add the version of the software in the archive";
-                report(&["stack", "sources"], name, message, hint);
+                report(&["stack", "sources", name], message, hint);
             }
             Some(_) => {}
         }
@@ -139,8 +135,7 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
 fn check_projects(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut report = |field: &str, name: &str, message: String, hint: &str| {
-        let keys = ["stack", field, name].map(str::to_owned).into();
-        problems.push(Problem { keys, code: Code::BadValue, message, hint: Some(hint.to_owned()) });
+        problems.push(Problem::new(&["stack", field, name], Code::BadValue, message, hint));
     };
     let projects = &stack.upstream.projects;
     let known: Vec<_> = projects.keys().map(String::as_str).collect();

@@ -92,11 +92,11 @@ pub struct Stack {
     pub components: BTreeMap<ComponentName, Component>,
     /// The components that [`Stack::without_disabled`] removed from `components`.
     pub disabled: BTreeMap<ComponentName, Component>,
-    /// The blueprint's `backup` section, which [`Stack::with_backup`] adds.
+    /// The blueprint's `backup` section, which [`Stack::with_sections`] adds.
     backup: Option<BackupSettings>,
-    /// The blueprint's `alerts` section, which [`Stack::with_alerts`] adds.
+    /// The blueprint's `alerts` section, which [`Stack::with_sections`] adds.
     pub alerts: Alerts,
-    /// The blueprint's `https` section, which [`Stack::with_https`] adds.
+    /// The blueprint's `https` section, which [`Stack::with_sections`] adds.
     pub https: Option<Https>,
     /// The path of each `component.yaml`.
     pub(crate) component_files: BTreeMap<ComponentName, String>,
@@ -421,6 +421,14 @@ impl Component {
 }
 
 impl Stack {
+    /// Provides the template variables `backup`, `alerts` and `https`, and gives the secrets of those sections of the
+    /// blueprint to the components that use them.
+    #[must_use]
+    pub fn with_sections(self, blueprint: &Blueprint) -> Self {
+        let Blueprint { backup, alerts, https, .. } = blueprint;
+        Self { backup: backup.clone(), alerts: alerts.clone(), https: https.clone(), ..self }
+    }
+
     /// The ports of all components that nodes of this kind run.
     pub fn ports(&self, kind: NodeKind) -> impl Iterator<Item = &ServicePort> {
         let components = self.components.values().filter(move |component| component.runs_on(kind));

@@ -21,7 +21,7 @@ use crate::names::{Digest, NodeName, Timestamp};
 /// The stage of a cluster key rotation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum RotationStage {
     /// No rotation is in progress. A single CA signs and is trusted.
@@ -31,12 +31,6 @@ pub enum RotationStage {
     Overlap,
     /// The new CA signs. Nodes receive certificates from it and trust both CAs.
     Reissue,
-}
-
-impl RotationStage {
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// The cluster's CA certificates, public keys and node certificates: everything in the keyring that is not secret.

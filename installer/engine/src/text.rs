@@ -15,8 +15,8 @@ pub(crate) const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
 /// Names the class of a change, plus its reversibility unless the change is reversible or forbidden.
 pub fn change_class(class: ChangeClass, undo: Reversibility) -> String {
     match (class, undo) {
-        (ChangeClass::Forbidden, _) | (_, Reversibility::Reversible) => class.as_str().to_owned(),
-        _ => format!("{}, {}", class.as_str(), undo.as_str()),
+        (ChangeClass::Forbidden, _) | (_, Reversibility::Reversible) => class.to_string(),
+        _ => format!("{class}, {undo}"),
     }
 }
 

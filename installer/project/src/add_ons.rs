@@ -18,7 +18,7 @@ use semver::VersionReq;
 use serde_json::{Map, Value};
 
 use crate::error::Error;
-use crate::problems::{problem_at, refuse_problems};
+use crate::problems::refuse_problems;
 
 /// The add-ons of a blueprint.
 #[derive(Default)]
@@ -37,7 +37,7 @@ impl AddOns {
             let message = format!("the add-on `{name}` supports Kubernetes {range}, and not {version}");
             let hint =
                 "set the release's `version` to one that supports it, or choose another `stack.version`";
-            problem_at(&["software", name.as_str()], Code::Advice, message, hint)
+            Problem::new(&["software", name.as_str()], Code::Advice, message, hint)
         });
         warnings.collect()
     }
@@ -122,17 +122,15 @@ fn missing_values(name: &ReleaseName, release: &Release, add_on: &AddOn) -> Vec<
 
 fn unmet(name: &ReleaseName, need: &str, hint: &str) -> Problem {
     let message = format!("the add-on `{name}` needs {need}");
-    problem_at(&["software", name.as_str()], Code::Conflict, message, hint)
+    Problem::new(&["software", name.as_str()], Code::Conflict, message, hint)
 }
 
 fn add_settings(blueprint: &mut Blueprint, name: &ReleaseName, add_on: &AddOn) -> Vec<Problem> {
     let mut needed = add_on.settings.clone();
     if !add_on.security.is_empty() {
         let exceptions = Value::from_iter([(&blueprint.software[name].namespace, add_on.security.clone())]);
-        needed
-            .entry(security::COMPONENT.to_owned())
-            .or_default()
-            .insert(security::SETTING.to_owned(), exceptions);
+        let settings = needed.entry(security::COMPONENT.to_owned()).or_default();
+        settings.insert(security::SETTING.to_owned(), exceptions);
     }
 
     let mut problems = Vec::new();
@@ -161,7 +159,7 @@ fn require(release: &ReleaseName, keys: &[&str], declared: &mut Value, needed: &
         (declared, needed) if declared == needed => Vec::new(),
         _ => {
             let message = format!("the add-on `{release}` needs the value {needed} here");
-            vec![problem_at(keys, Code::Conflict, message, "remove this setting, or the add-on")]
+            vec![Problem::new(keys, Code::Conflict, message, "remove this setting, or the add-on")]
         }
     }
 }

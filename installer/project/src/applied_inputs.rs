@@ -218,7 +218,8 @@ impl StateLocation {
         Ok(Context {
             base_dir: std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?,
             project: Arc::new(project.for_cluster(&blueprint.name)?),
-            stack: configured_stack(&own_files, &blueprint, &add_ons)?,
+            stack: configured_stack(&own_files, &blueprint, &add_ons)
+                .with_class(ErrorClass::InvalidBlueprint)?,
             blueprint,
             secrets: SecretReader::Stored(secrets),
             files: stack_files,

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::document::{Code, Document, VariableInputs};
+use castrum_config::document::{Code, Document, Problem, VariableInputs};
 use castrum_software::sources::Location;
 use castrum_state::store::Project;
 use castrum_state::text::clean;
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use crate::error::Error;
 use crate::files::read_blueprint;
-use crate::problems::{problem_at, refuse_problems};
+use crate::problems::refuse_problems;
 use crate::variables::{composed_document, read_variable_file};
 
 pub(crate) const NOT_IN_CHECKOUT: &str = "it is not a file of the Git repository";
@@ -50,14 +50,11 @@ impl Repository {
     /// The ID of the commit that `revision` names.
     pub fn commit(&self, revision: &str) -> Result<String, Error> {
         let name = format!("{revision}^{{commit}}");
-        let id =
-            run(self.git().args(["rev-parse", "--verify", "--end-of-options", &name])).map_err(|error| {
-                Error {
-                    causes: error.causes,
-                    ..Error::usage(format!("cannot find the Git revision `{revision}`"))
-                }
+        let id = run(self.git().args(["rev-parse", "--verify", "--end-of-options", &name]));
+        let id = id.map_err(|Error { causes, .. }| {
+            Error { causes, ..Error::usage(format!("cannot find the Git revision `{revision}`")) }
                 .hint("name a branch, a tag or a commit, and fetch it first if the clone is shallow")
-            })?;
+        })?;
         Ok(String::from_utf8_lossy(&id).trim().to_owned())
     }
 
@@ -77,14 +74,8 @@ impl Repository {
     /// Includes the changes and the files that are not committed yet.
     pub fn copy_working_tree(&self) -> Result<Checkout, Error> {
         let checkout = Checkout::new(&self.blueprint, String::new()).map_err(cannot_copy)?;
-        let list = run(self.git().args([
-            "ls-files",
-            "-z",
-            "--cached",
-            "--others",
-            "--exclude-standard",
-            "--deduplicate",
-        ]))?;
+        let options = ["-z", "--cached", "--others", "--exclude-standard", "--deduplicate"];
+        let list = run(self.git().arg("ls-files").args(options))?;
         for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
             self.copy_file(Path::new(OsStr::from_bytes(name)), &checkout).map_err(cannot_copy)?;
         }
@@ -132,10 +123,8 @@ impl Repository {
         for (name, content) in &inputs.files {
             match self.relative(name).filter(|relative| head.has(&head.root.join(relative))) {
                 Some(relative) if base.has(&base.root.join(&relative)) => {
-                    files.push((
-                        format!("{}{name}", base.label),
-                        read_variable_file(&base.root.join(relative))?,
-                    ));
+                    let own_content = read_variable_file(&base.root.join(relative))?;
+                    files.push((format!("{}{name}", base.label), own_content));
                 }
                 Some(_) => {}
                 None => files.push((name.clone(), content.clone())),
@@ -258,7 +247,7 @@ impl Checkout {
         let mut check = |keys: &[&str], written: &str, path: &Path| {
             if !self.has(path) {
                 let message = format!("cannot use `{written}`: {NOT_IN_CHECKOUT}");
-                problems.push(problem_at(keys, Code::UnknownReference, message, HINT));
+                problems.push(Problem::new(keys, Code::UnknownReference, message, HINT));
             }
         };
 

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 
 use castrum_artifacts::artifact_specs;
 use castrum_config::blueprint::Blueprint;
-use castrum_config::document::{Document, Findings, Problem, VariableInputs};
+use castrum_config::document::{Code, Document, Findings, Problem, VariableInputs};
 use castrum_config::render::parse_templates;
-use castrum_config::stack::{Stack, StackFiles, custom_check_file};
+use castrum_config::stack::{Stack, StackError, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::names::{ClusterId, NodeName, ReleaseName};
 use castrum_planner::desired::{Desired, renderer, resolve};
@@ -29,7 +29,7 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::read_blueprint;
 use crate::host_files::{file_inside, read_host_files};
 use crate::platform::PlatformSpec;
-use crate::problems::{invalid_reference, refuse_problems, unknown_reference};
+use crate::problems::{invalid_reference, refuse_problems};
 use crate::site_networks::{check_node_ranges, complete_node_ranges};
 use crate::values_files::merge_values_files;
 use crate::variables::{composed_document, refuse_omitted_variables};
@@ -153,7 +153,8 @@ impl Context {
         }
 
         let mut files = stack_files(&document, &blueprint, &project)?;
-        let stack = configured_stack(&files, &blueprint, &add_ons.by_name)?;
+        let stack = configured_stack(&files, &blueprint, &add_ons.by_name)
+            .with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
 
         let (mut problems, answers) = validation::check(&blueprint, &stack);
@@ -373,19 +374,12 @@ pub(crate) fn configured_stack(
     files: &StackFiles,
     blueprint: &Blueprint,
     add_ons: &BTreeMap<String, AddOn>,
-) -> Result<Stack, Error> {
-    let stack = Stack::read(files).map(|stack| stack.without_disabled(&blueprint.stack));
-    let stack = stack.and_then(|stack| {
-        add_ons.iter().try_fold(stack, |stack, (name, add_on)| {
-            stack.with_add_on(name, &add_on.ports, &add_on.kernel_modules)
-        })
-    });
-    let stack = stack.map(|stack| stack.with_backup(blueprint.backup.clone()));
-    let stack = stack.map(|stack| stack.with_alerts(blueprint.alerts.clone()));
-    let stack = stack.map(|stack| stack.with_https(blueprint.https.clone()));
-    let stack = stack.and_then(|stack| stack.with_host_settings(blueprint));
-    let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
-    stack.with_class(ErrorClass::InvalidBlueprint)
+) -> Result<Stack, StackError> {
+    let mut stack = Stack::read(files)?.without_disabled(&blueprint.stack);
+    for (name, add_on) in add_ons {
+        stack = stack.with_add_on(name, &add_on.ports, &add_on.kernel_modules)?;
+    }
+    stack.with_sections(blueprint).with_host_settings(blueprint)?.with_checks(&blueprint.checks)
 }
 
 /// Makes the paths of the images absolute. The files need not exist, because only `ensure` reads them.
@@ -430,7 +424,7 @@ fn custom_check_scripts(document: &Document, blueprint: &Blueprint, dir: &Path) 
             }
             Err(message) => {
                 let hint = "use a script that is inside the blueprint's directory and starts with `#!`";
-                problems.push(unknown_reference(&["checks", name, "run"], message, Some(hint.to_owned())));
+                problems.push(Problem::new(&["checks", name, "run"], Code::UnknownReference, message, hint));
             }
         }
     }

@@ -28,30 +28,18 @@ pub(crate) fn check(
         for (index, machine) in group.machines.iter().enumerate() {
             let Some(machine) = machine.ssh() else { continue };
             let mut report = |field: &str, message: String, hint: &str| {
-                let keys =
-                    ["groups", name.as_str(), "machines", &index.to_string(), field].map(str::to_owned);
-                problems.push(Problem {
-                    keys: keys.into(),
-                    code: Code::Conflict,
-                    message,
-                    hint: Some(hint.to_owned()),
-                });
+                let keys = ["groups", name.as_str(), "machines", &index.to_string(), field];
+                problems.push(Problem::new(&keys, Code::Conflict, message, hint));
             };
 
             if machine.public_address.is_some() && !needs_endpoint {
                 let message = "only the masters of a cluster with WireGuard use `publicAddress`".to_owned();
-                report(
-                    "publicAddress",
-                    message,
-                    "remove it, or set `stack.settings.pod-network.backend` to `wireguard`",
-                );
+                let hint = "remove it, or set `stack.settings.pod-network.backend` to `wireguard`";
+                report("publicAddress", message, hint);
             }
             if machine.public_address.is_some_and(|address| address.is_ipv6()) {
-                report(
-                    "publicAddress",
-                    "WireGuard connects nodes only over IPv4".to_owned(),
-                    "use the host's IPv4 address",
-                );
+                let message = "WireGuard connects nodes only over IPv4".to_owned();
+                report("publicAddress", message, "use the host's IPv4 address");
             }
             if !needs_endpoint || others().next().is_none() {
                 continue;
@@ -59,22 +47,17 @@ pub(crate) fn check(
 
             let field = if machine.public_address.is_some() { "publicAddress" } else { "address" };
             let Some(endpoint) = endpoint(machine) else { continue };
-            if !taken.insert(endpoint) {
-                report(
-                    field,
-                    format!("the nodes of other sites cannot reach two masters at {endpoint}"),
-                    HINT,
-                );
+            let is_private_ssh_address = is_private(endpoint) && field == "address";
+            let message = if !taken.insert(endpoint) {
+                format!("the nodes of other sites cannot reach two masters at {endpoint}")
             } else if endpoint.is_loopback() {
-                report(field, format!("the nodes of other sites cannot reach a master at {endpoint}"), HINT);
-            } else if let Some((site, _)) = on_internet.filter(|_| is_private(endpoint) && field == "address")
-            {
-                report(
-                    field,
-                    format!("site `{site}` cannot reach this master at the private address {endpoint}"),
-                    HINT,
-                );
-            }
+                format!("the nodes of other sites cannot reach a master at {endpoint}")
+            } else if is_private_ssh_address && let Some((site, _)) = on_internet {
+                format!("site `{site}` cannot reach this master at the private address {endpoint}")
+            } else {
+                continue;
+            };
+            report(field, message, HINT);
         }
     }
     problems
@@ -102,13 +85,9 @@ fn is_private(address: Ipv4Addr) -> bool {
 fn is_on_internet(blueprint: &Blueprint, site: &SiteName, answer: &Validation) -> bool {
     let mut hosts =
         blueprint.populated_groups(site).flat_map(|group| &group.machines).filter_map(ListedHost::ssh);
-    let is_public = |machine: &ExistingMachine| {
-        machine
-            .address
-            .parse::<Ipv4Addr>()
-            .is_ok_and(|address| !is_private(address) && !address.is_loopback())
-    };
-    (answer.creates_network && answer.firewalls) || hosts.any(is_public)
+    let is_public = |address: Ipv4Addr| !is_private(address) && !address.is_loopback();
+    let has_public_host = hosts.any(|machine| machine.address.parse().is_ok_and(is_public));
+    (answer.creates_network && answer.firewalls) || has_public_host
 }
 
 #[cfg(test)]

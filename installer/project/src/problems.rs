@@ -4,12 +4,6 @@ use castrum_config::document::{Code, Document, Problem};
 
 use crate::error::Error;
 
-/// A problem with the blueprint value at the path `keys`, which names something that does not exist.
-pub(crate) fn unknown_reference(keys: &[&str], message: String, hint: Option<String>) -> Problem {
-    let keys = keys.iter().map(ToString::to_string).collect();
-    Problem { keys, message, code: Code::UnknownReference, hint }
-}
-
 /// Prefixes the keys of `problems` with the path of their `settings` map.
 pub(crate) fn below(parent: &[&str], mut problems: Vec<Problem>) -> Vec<Problem> {
     for problem in &mut problems {
@@ -18,14 +12,10 @@ pub(crate) fn below(parent: &[&str], mut problems: Vec<Problem>) -> Vec<Problem>
     problems
 }
 
-/// A problem with the blueprint value at the path `keys`.
-pub(crate) fn problem_at(keys: &[&str], code: Code, message: String, hint: &str) -> Problem {
-    Problem { code, ..unknown_reference(keys, message, Some(hint.to_owned())) }
-}
-
-/// The error for a single [`unknown_reference`].
+/// The error for the blueprint value at the path `keys`, which names something that does not exist.
 pub fn invalid_reference(document: &Document, keys: &[&str], message: String, hint: Option<String>) -> Error {
-    Error::invalid(document.findings_with(&[unknown_reference(keys, message, hint)]))
+    let keys = keys.iter().map(ToString::to_string).collect();
+    Error::invalid(document.findings_with(&[Problem { keys, code: Code::UnknownReference, message, hint }]))
 }
 
 /// Fails with the source position of each problem, if there are any.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use castrum_config::document::explain::NestedField;
 use castrum_config::document::{Code, Problem};
 use castrum_model::diagnostic::{closest, quote, sanitize_char};
-use castrum_model::settings::suggestion;
+use castrum_model::settings::{plain_text, suggestion};
 use itertools::Itertools;
 use jsonschema::ValidationError;
 use jsonschema::error::ValidationErrorKind as Kind;
@@ -65,7 +65,7 @@ impl<'a> Schema<'a> {
     }
 
     pub fn example(self) -> Option<String> {
-        self.list("examples").first().map(show)
+        self.list("examples").first().map(plain_text)
     }
 
     fn children(self) -> Vec<Child<'a>> {
@@ -161,7 +161,7 @@ impl<'a> Schema<'a> {
         match self.list("enum") {
             [] if kinds.is_empty() => "any value".to_owned(),
             [] => kinds.join(" or "),
-            options => options.iter().map(show).join(" | "),
+            options => options.iter().map(plain_text).join(" | "),
         }
     }
 
@@ -183,7 +183,7 @@ impl<'a> Schema<'a> {
 
     /// The valid values, if the type and the bounds are enough to describe them.
     fn expected(self) -> Option<String> {
-        let options = self.list("enum").iter().map(|option| quote(&show(option))).join(", ");
+        let options = self.list("enum").iter().map(|option| quote(&plain_text(option))).join(", ");
         if !options.is_empty() {
             return Some(format!("one of {options}"));
         }
@@ -200,11 +200,6 @@ impl<'a> Schema<'a> {
 /// Appends `key` to a path of keys.
 pub fn join(path: &str, key: &str) -> String {
     if path.is_empty() || key == ANY_ITEM { format!("{path}{key}") } else { format!("{path}.{key}") }
-}
-
-/// A value as it is written in a blueprint.
-pub fn show(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Checks `settings` maps against a schema.
@@ -280,12 +275,12 @@ impl<'a> SchemaChecker<'a> {
             }
             _ if *value == UNKNOWN_STRING => Vec::new(),
             Kind::Required { property } => {
-                let keys = below(&show(property));
+                let keys = below(&plain_text(property));
                 let message = format!("{} needs the {} {}", self.owner, self.noun, name(&keys));
                 vec![Problem { code: Code::MissingKey, message, hint: self.documentation(&keys), keys }]
             }
             Kind::PropertyNames { error } => {
-                let key = show(error.instance());
+                let key = plain_text(error.instance());
                 let message = format!("{} is not a valid key in {}", quote(&key), name(&keys));
                 let hint = self.documentation(&keys);
                 vec![Problem { keys: below(&key), code: Code::BadName, message, hint }]
@@ -353,7 +348,7 @@ impl<'a> SchemaChecker<'a> {
         } else if is_secret {
             format!("the value of {} is not valid", name(&keys))
         } else {
-            format!("{} is not a valid value for {}", quote(&show(value)), name(&keys))
+            format!("{} is not a valid value for {}", quote(&plain_text(value)), name(&keys))
         };
         let expected = schema.and_then(Schema::expected).map(|expected| format!("use {expected}"));
         let hint = expected.or_else(|| {
@@ -371,9 +366,7 @@ impl<'a> SchemaChecker<'a> {
 
 /// The quoted path of a setting, without list indexes.
 fn name(keys: &[String]) -> String {
-    let keys: Vec<&str> =
-        keys.iter().map(String::as_str).filter(|key| key.parse::<usize>().is_err()).collect();
-    quote(&keys.join("."))
+    quote(&keys.iter().filter(|key| key.parse::<usize>().is_err()).join("."))
 }
 
 pub fn nested_fields(schema: Schema<'_>) -> Vec<NestedField> {

@@ -154,17 +154,14 @@ pub(crate) fn check_node_ranges(
     });
     let problems = unknown.filter_map(|(site, _)| {
         let (other, _) = populated().find(|(other, answer)| *other != site && answer.firewalls)?;
-        Some(Problem {
-            keys: owned(&["sites", site.as_str()]),
-            code: Code::MissingKey,
-            message: format!(
-                "the firewalls of site `{other}` must allow the nodes of site `{site}`, but their addresses are unknown"
-            ),
-            hint: Some(format!(
-                "set the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{site}.nodeRanges`; \
-                 for sites without routes to each other, set `stack.settings.pod-network.backend` to `wireguard`"
-            )),
-        })
+        let message = format!(
+            "the firewalls of site `{other}` must allow the nodes of site `{site}`, but their addresses are unknown"
+        );
+        let hint = format!(
+            "set the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{site}.nodeRanges`; \
+             for sites without routes to each other, set `stack.settings.pod-network.backend` to `wireguard`"
+        );
+        Some(Problem::new(&["sites", site.as_str()], Code::MissingKey, message, &hint))
     });
     problems.collect()
 }

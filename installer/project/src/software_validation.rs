@@ -15,10 +15,10 @@ use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, valu
 use castrum_software::sops;
 use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
 use castrum_state::text::clean;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::error::Error;
-use crate::problems::{below, problem_at};
+use crate::problems::below;
 use crate::schema_cost::{self, Unbounded};
 use crate::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
 
@@ -31,13 +31,12 @@ pub(crate) fn check(
 ) -> Charts {
     let mut by_location: BTreeMap<Location, Vec<(&ReleaseName, &Release)>> = BTreeMap::new();
     for (name, release) in &blueprint.software {
-        match check_stack(name, release, stack).or_else(|| check_constraint(name, release)) {
-            Some(problem) => problems.push(problem),
-            None => by_location
-                .entry(Location::of(&release.source, blueprint, base_dir))
-                .or_default()
-                .push((name, release)),
+        if let Some(problem) = check_stack(name, release, stack).or_else(|| check_constraint(name, release)) {
+            problems.push(problem);
+            continue;
         }
+        let location = Location::of(&release.source, blueprint, base_dir);
+        by_location.entry(location).or_default().push((name, release));
     }
 
     let mut charts = Charts::new();
@@ -117,7 +116,7 @@ fn check_encrypted_defaults(name: &ReleaseName, release: &Release, chart: &Chart
 
 /// A problem with the field `keys` of the release `name`.
 fn problem(name: &ReleaseName, keys: &[&str], code: Code, message: String, hint: &str) -> Problem {
-    problem_at(&[&["software", name.as_str()], keys].concat(), code, message, hint)
+    Problem::new(&[&["software", name.as_str()], keys].concat(), code, message, hint)
 }
 
 fn source_key(release: &Release) -> &'static str {
@@ -301,8 +300,8 @@ fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Prob
     let Some(checker) = SchemaChecker::for_chart(&chart.metadata.name, &schema) else { return Vec::new() };
     let mut problems = Vec::new();
     for (name, release) in releases {
-        match effective_values(name, release, chart).and_then(|values| violations(&checker, &schema, values))
-        {
+        let values = effective_values(name, release, chart);
+        match values.and_then(|values| violations(&checker, &schema, &values)) {
             Ok(found) => problems.extend(schema_problems(name, release, chart, found)),
             Err(error) => problems.push(unusable_source(name, release, &error)),
         }
@@ -316,13 +315,8 @@ fn bounded_schema(chart: &Chart) -> Result<Option<Value>, Error> {
     Ok(is_bounded(schema_cost::check_compilation(&schema))?.then_some(schema))
 }
 
-fn violations(
-    checker: &SchemaChecker<'_>,
-    schema: &Value,
-    values: Map<String, Value>,
-) -> Result<Vec<Problem>, Error> {
-    let values = Value::Object(values);
-    Ok(if is_bounded(schema_cost::check(schema, &values))? { checker.check(&values) } else { Vec::new() })
+fn violations(checker: &SchemaChecker<'_>, schema: &Value, values: &Value) -> Result<Vec<Problem>, Error> {
+    Ok(if is_bounded(schema_cost::check(schema, values))? { checker.check(values) } else { Vec::new() })
 }
 
 fn is_bounded(cost: Result<(), Unbounded>) -> Result<bool, Error> {
@@ -351,11 +345,7 @@ fn check_package(chart: &Chart) -> Result<(), Error> {
 }
 
 /// The values that Helm validates, with placeholders for secrets and image references.
-fn effective_values(
-    name: &ReleaseName,
-    release: &Release,
-    chart: &Chart,
-) -> Result<Map<String, Value>, Error> {
+fn effective_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Result<Value, Error> {
     let mut values = release.values.clone();
     // All recipes count, so that a value that selects none of them is the only error.
     let images = chart.package.images.iter().map(|recipe| recipe.value.clone());
@@ -363,7 +353,7 @@ fn effective_values(
     for path in images.chain(secret_sources(name, release, chart).into_keys()) {
         set_value(&mut values, &path, UNKNOWN_STRING.into());
     }
-    Ok(chart.with_defaults(&values)?)
+    Ok(Value::Object(chart.with_defaults(&values)?))
 }
 
 /// Moves the violations of the schema to their place in the blueprint: under `secrets` or under `values`.

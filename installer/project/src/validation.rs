@@ -19,10 +19,11 @@ use castrum_provider::{
     EXECUTABLE_PREFIX, Executable, SiteLayout, Validation, ValidationRequest, search_dirs,
 };
 use castrum_state::keyring::Administrators;
+use itertools::Itertools as _;
 use serde_json::{Value, json};
 
 use crate::error::{Error, ErrorClass};
-use crate::problems::{below, problem_at};
+use crate::problems::below;
 use crate::settings_schema::SchemaChecker;
 use crate::{endpoints, providers, site_networks, stack_settings};
 
@@ -116,7 +117,7 @@ fn check_quotas(
 fn unchecked_site(name: &SiteName, site: &Site, reason: &str) -> Problem {
     let message = format!("the settings of site `{name}` were not fully validated: {reason}");
     let hint = unusable_provider_hint(&site.provider, reason);
-    problem_at(&["sites", name.as_str(), "provider"], Code::Advice, message, &hint)
+    Problem::new(&["sites", name.as_str(), "provider"], Code::Advice, message, &hint)
 }
 
 fn check_administrators(blueprint: &Blueprint) -> Vec<Problem> {
@@ -124,21 +125,21 @@ fn check_administrators(blueprint: &Blueprint) -> Vec<Problem> {
     let invalid = Administrators::parse(&blueprint.administrators).err().unwrap_or_default();
     invalid
         .iter()
-        .map(|entry| problem_at(&["administrators", &entry.name], Code::BadValue, entry.to_string(), hint))
+        .map(|entry| Problem::new(&["administrators", &entry.name], Code::BadValue, entry.to_string(), hint))
         .collect()
 }
 
 /// Other installers ask their users to open the ports of etcd and the kubelet.
 fn check_open_ports(stack: &Stack, name: &GroupName, group: &Group) -> Option<Problem> {
-    let ports: Vec<_> = exposed_platform_ports(stack, group).iter().map(ToString::to_string).collect();
+    let ports = exposed_platform_ports(stack, group);
     if ports.is_empty() {
         return None;
     }
 
-    let message = format!("this opens the platform's own {} to everyone", ports.join(", "));
+    let message = format!("this opens the platform's own {} to everyone", ports.iter().join(", "));
     let hint = "remove it: the nodes reach each other without it, and a site's `settings.admin` opens the API; \
          for a team, name its addresses, as in `6443/tcp from 198.51.100.0/24`";
-    Some(problem_at(&["groups", name.as_str(), "openPorts"], Code::Advice, message, hint))
+    Some(Problem::new(&["groups", name.as_str(), "openPorts"], Code::Advice, message, hint))
 }
 
 /// Refuses a virtual address that the ingress nodes cannot share. Each node also checks that it is in its own subnet.
@@ -151,14 +152,11 @@ fn check_ingress_address(
     let name = KubernetesComponent::IngressKeepalived.as_str();
     let refuse = |cause: &str, hint: &str| {
         let message = format!("the virtual address {address} {cause}");
-        Some(problem_at(&["stack", "settings", name, "address"], Code::Conflict, message, hint))
+        Some(Problem::new(&["stack", "settings", name, "address"], Code::Conflict, message, hint))
     };
 
-    let mut sites = blueprint
-        .groups
-        .values()
-        .filter(|group| group.count > 0 && group.kind().ingress)
-        .map(|group| &group.site);
+    let groups = blueprint.groups.values().filter(|group| group.count > 0 && group.kind().ingress);
+    let mut sites = groups.map(|group| &group.site);
     let Some(site) = sites.next() else {
         return refuse("has no node to hold it", "set `ingress: true` on a group that has nodes");
     };
@@ -176,10 +174,8 @@ fn check_ingress_address(
     let [own, api] =
         [name, KubernetesComponent::Keepalived.as_str()].map(|name| stack.settings(name, &blueprint.stack));
     let key = ["address", "routerId"].into_iter().find(|key| own.get(*key) == api.get(*key))?;
-    refuse(
-        &format!("has the same `{key}` as that of the API"),
-        &format!("change `stack.settings.{name}.{key}`"),
-    )
+    let hint = format!("change `stack.settings.{name}.{key}`");
+    refuse(&format!("has the same `{key}` as that of the API"), &hint)
 }
 
 /// Whether `problem` is the warning that a site's provider could not validate its settings.
@@ -202,8 +198,8 @@ pub fn check_arguments(provider: &str, site: &SiteName, request: &ValidationRequ
     if problems.is_empty() {
         return Ok(());
     }
-    let lines: Vec<&str> = problems.iter().map(|problem| problem.message.as_str()).collect();
-    let error = Error::new(ErrorClass::InvalidBlueprint, lines.join("; "));
+    let message = problems.iter().map(|problem| &problem.message).join("; ");
+    let error = Error::new(ErrorClass::InvalidBlueprint, message);
     Err(error.with_hints(problems.into_iter().filter_map(|problem| problem.hint)))
 }
 
@@ -244,7 +240,7 @@ fn check_settings(
     for (section, name, _) in images.filter(|(.., image)| image.is_some() && !validation.image_sources) {
         let message = format!("provider `{provider}` cannot boot machines from an image file");
         let hint = "remove `image`, or use a provider that supports it, such as `libvirt` or `metal`";
-        problems.push(problem_at(&[section, name, "image"], Code::Conflict, message, hint));
+        problems.push(Problem::new(&[section, name, "image"], Code::Conflict, message, hint));
     }
 
     let systems = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.os));
@@ -252,7 +248,7 @@ fn check_settings(
     for (section, name, _) in systems.filter(|(.., os)| os.is_some() && validation.fixed_os) {
         let message = format!("provider `{provider}` cannot choose the operating system of machines");
         let hint = "remove `os`";
-        problems.push(problem_at(&[section, name, "os"], Code::Conflict, message, hint));
+        problems.push(Problem::new(&[section, name, "os"], Code::Conflict, message, hint));
     }
 
     let none = no_settings();
@@ -344,7 +340,7 @@ fn check_machines(
         ),
     };
 
-    Some(problem_at(&["groups", name.as_str(), "machines"], code, message, hint))
+    Some(Problem::new(&["groups", name.as_str(), "machines"], code, message, hint))
 }
 
 /// Asks a provider for its schemas and its own verdict on a site. The error says why the provider gave no answer.

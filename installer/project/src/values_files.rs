@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::document::{Code, Document};
+use castrum_config::document::{Code, Document, Problem};
 use castrum_config::software::{Release, ReleaseSource};
 use castrum_config::value_path::merge;
 use castrum_model::diagnostic::quote;
@@ -13,8 +13,9 @@ use castrum_software::sops::{self, Mac, Plaintexts};
 use serde_json::{Map, Value};
 
 use crate::error::{Error, ErrorClass};
-use crate::problems::{problem_at, refuse_problems};
+use crate::problems::refuse_problems;
 
+const FILE_HINT: &str = "name a YAML file with a map; a relative path starts at the blueprint's directory";
 const CIPHERTEXT_HINT: &str =
     "name the whole encrypted file, with its key `sops`, in the release's `valuesFiles`";
 
@@ -34,12 +35,11 @@ pub(crate) fn merge_values_files(
                     release.value_origins.extend(paths(&values).into_iter().map(|path| (path, file.clone())));
                     merge(&mut merged, values);
                 }
-                Err(cause) => problems.push(problem_at(
-                    &["software", name.as_str(), "valuesFiles"],
-                    Code::UnknownReference,
-                    format!("cannot use the values file `{file}`: {cause}"),
-                    "name a YAML file with a map; a relative path starts at the blueprint's directory",
-                )),
+                Err(cause) => {
+                    let message = format!("cannot use the values file `{file}`: {cause}");
+                    let keys = ["software", name.as_str(), "valuesFiles"];
+                    problems.push(Problem::new(&keys, Code::UnknownReference, message, FILE_HINT));
+                }
             }
         }
 
@@ -55,12 +55,8 @@ pub(crate) fn merge_values_files(
             if !sops::ciphertexts(value).iter().all(is_decryptable) {
                 let message =
                     format!("the value {} has SOPS ciphertext that cannot be decrypted", quote(key));
-                problems.push(problem_at(
-                    &["software", name.as_str()],
-                    Code::BadValue,
-                    message,
-                    CIPHERTEXT_HINT,
-                ));
+                let keys = ["software", name.as_str()];
+                problems.push(Problem::new(&keys, Code::BadValue, message, CIPHERTEXT_HINT));
             }
         }
     }

@@ -47,8 +47,7 @@ impl ScenarioRunner {
         let keys = self.harness.project.keys();
         self.checker.check_final_members(&self.harness.desired(), record.state.members());
         if keys.stage != RotationStage::Steady {
-            self.checker
-                .violation("key rotations finish", format!("still in stage `{}`", keys.stage.as_str()));
+            self.checker.violation("key rotations finish", format!("still in stage `{}`", keys.stage));
         }
         if !record.state.replaced_nodes().is_empty() {
             self.checker.violation("replacements finish", format!("{:?}", record.state.replaced_nodes()));

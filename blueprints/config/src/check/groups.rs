@@ -61,12 +61,8 @@ impl Validator<'_> {
             self.key_error(Code::MissingKey, path, "`hooks` has no command", "add `before` or `after`");
         } else if !(1..ready).contains(&hooks.timeout_seconds) {
             let message = format!("`hooks.timeout` must be above 0 and below `timeouts.ready` ({ready} s)");
-            self.key_error(
-                Code::Conflict,
-                path,
-                &message,
-                "change `hooks.timeout`, or raise `timeouts.ready`",
-            );
+            let hint = "change `hooks.timeout`, or raise `timeouts.ready`";
+            self.key_error(Code::Conflict, path, &message, hint);
         }
     }
 

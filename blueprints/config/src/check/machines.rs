@@ -112,12 +112,8 @@ impl Validator<'_> {
                         && self.raw.groups.iter().any(|other| other.name.as_str() == prefix)
                     {
                         let message = format!("`{name}` is reserved for a node of the group `{prefix}`");
-                        self.error(
-                            Code::Conflict,
-                            &path("nodeName"),
-                            &message,
-                            "omit `nodeName`, or rename the group",
-                        );
+                        let hint = "omit `nodeName`, or rename the group";
+                        self.error(Code::Conflict, &path("nodeName"), &message, hint);
                     }
                 }
 

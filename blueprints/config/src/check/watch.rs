@@ -16,12 +16,8 @@ impl Validator<'_> {
         let name = group.name.as_str();
         if autoscale.settings.min > autoscale.max {
             let message = format!("`min` is above `max`, which is {}", autoscale.max);
-            self.error(
-                Code::Conflict,
-                steps!["groups", name, "autoscale", "min"],
-                &message,
-                "change one of them",
-            );
+            let path = steps!["groups", name, "autoscale", "min"];
+            self.error(Code::Conflict, path, &message, "change one of them");
         }
 
         let own_group = "add a separate group with `role: agent` and `autoscale`";

@@ -106,6 +106,11 @@ impl<'a> Walker<'a> {
         });
     }
 
+    /// Reports the value at the current path, which is the subject of `predicate`.
+    fn reject(&mut self, code: Code, at: Span, predicate: &str, hint: &str) {
+        self.report(|path| SpanDiagnostic::new(code, at, format!("{path} {predicate}")).hint(hint));
+    }
+
     fn inside(&mut self, step: impl Into<Step<'a>>, then: impl FnOnce(&mut Self)) {
         self.path.push(step.into());
         then(self);
@@ -128,11 +133,10 @@ impl<'a> Walker<'a> {
             ) => {
                 self.secret(node, *format, at);
             }
-            (Shape::Map(Map { value: Shape::Text(StringFormat::Secret), .. }), _) => self.report(|path| {
-                let message = format!("{path} must be a map of keys and values");
-                SpanDiagnostic::new(Code::BadSecret, at, message)
-                    .hint("write `{ auth.password: \"env:NAME\" }`")
-            }),
+            (Shape::Map(Map { value: Shape::Text(StringFormat::Secret), .. }), _) => {
+                let hint = "write `{ auth.password: \"env:NAME\" }`";
+                self.reject(Code::BadSecret, at, "must be a map of keys and values", hint);
+            }
             (Shape::Text(format), Kind::Scalar(text, _)) => self.text(node, *format, text, at),
             (Shape::Integer(min, max), Kind::Scalar(text, _)) => self.integer(node, *min, *max, text, at),
             (Shape::CountOrPercentage(_), Kind::Scalar(text, _)) if text.ends_with('%') => {
@@ -151,10 +155,7 @@ impl<'a> Walker<'a> {
             _ => node.scalar_value().map_or("", ScalarValue::describe),
         };
         if node.scalar_value() == Some(ScalarValue::Null) {
-            let hint = "give it a value, or remove the key";
-            return self.report(|path| {
-                SpanDiagnostic::new(Code::WrongType, at, format!("{path} has no value")).hint(hint)
-            });
+            return self.reject(Code::WrongType, at, "has no value", "give it a value, or remove the key");
         }
 
         let field = self.field;
@@ -176,9 +177,7 @@ impl<'a> Walker<'a> {
         let spec = format.spec();
         let is_nested_path = format == StringFormat::Secret && !node.entries().is_empty();
         let hint = if is_nested_path { StringFormat::ValuePath.spec().rule } else { spec.rule };
-        self.report(|path| {
-            SpanDiagnostic::new(Code::BadSecret, at, format!("{path} must be {}", spec.title)).hint(hint)
-        });
+        self.reject(Code::BadSecret, at, &format!("must be {}", spec.title), hint);
     }
 
     fn text(&mut self, node: &Node, format: StringFormat, text: &str, at: Span) {
@@ -208,10 +207,7 @@ impl<'a> Walker<'a> {
         };
         let may_hold_login = text.contains(['@', '?']);
         if may_hold_login && let Some(hint) = login_hint {
-            return self.report(|path| {
-                let message = format!("{path} must not contain credentials or a query");
-                SpanDiagnostic::new(Code::BadSecret, at, message).hint(hint)
-            });
+            return self.reject(Code::BadSecret, at, "must not contain credentials or a query", hint);
         }
 
         let code = match format {
@@ -339,19 +335,13 @@ impl<'a> Walker<'a> {
 
         let is_chart_value = self.path.first() == Some(&Step::Key("software"));
         if is_chart_value && node.text().is_some_and(has_shell_variable) {
-            self.report(|path| {
-                let message =
-                    format!("{path} refers to an environment variable, which Castrum does not expand");
-                SpanDiagnostic::new(Code::Advice, at, message).hint(VARIABLE_HINT)
-            });
+            let predicate = "refers to an environment variable, which Castrum does not expand";
+            self.reject(Code::Advice, at, predicate, VARIABLE_HINT);
         }
 
         if matches!(node.scalar_value(), Some(ScalarValue::Float(value)) if !value.is_finite()) {
-            self.report(|path| {
-                let message = format!("{path} must be a finite number");
-                SpanDiagnostic::new(Code::BadValue, at, message)
-                    .hint("quote the value if it is meant as text")
-            });
+            let hint = "quote the value if it is meant as text";
+            self.reject(Code::BadValue, at, "must be a finite number", hint);
         }
     }
 }

@@ -219,22 +219,18 @@ impl ClassComponent {
 
         let component = Self::new(outline);
         let is_readable = component.fill(&identity).is_ok();
-        let filled = Self::for_node(&component, identity);
+        let filled = component.for_node(identity);
         (is_readable && filled.manifest() == expected.manifest()).then_some(component)
     }
 
-    pub(super) fn for_node(component: &Arc<Self>, identity: Identity) -> Rendered {
-        let digest = Digest::of(component.digested_json.fill(&identity).as_bytes());
-        let instance =
-            ClassInstance { component: Arc::clone(component), identity, manifest: OnceLock::new() };
+    pub(super) fn for_node(self: &Arc<Self>, identity: Identity) -> Rendered {
+        let digest = Digest::of(self.digested_json.fill(&identity).as_bytes());
+        let instance = ClassInstance { component: Arc::clone(self), identity, manifest: OnceLock::new() };
         Rendered { digest, content: Content::OfClass(Arc::new(instance)) }
     }
 
     pub(super) fn for_node_with_credentials(&self, identity: Identity, credentials: &Digest) -> Rendered {
-        Self::for_node(
-            self.with_credentials(),
-            Identity { credentials: Some(credentials.clone()), ..identity },
-        )
+        self.with_credentials().for_node(Identity { credentials: Some(credentials.clone()), ..identity })
     }
 
     fn fill(&self, identity: &Identity) -> serde_json::Result<ComponentManifest> {

@@ -4,24 +4,22 @@ use std::collections::BTreeMap;
 
 use castrum_model::availability::AvailabilityScripts;
 use castrum_model::manifest::{Blob, ComponentManifest, MemberOperation, RestoreManifest};
-use castrum_model::membership::{MemberChange, MemberLists, PendingMemberChange};
+use castrum_model::membership::{MemberLists, PendingMemberChange};
 use castrum_model::names::ComponentName;
 use itertools::Itertools;
 
 use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session, TemplateExpander};
-use crate::stack::{BackupScripts, Component, ScriptKind};
+use crate::stack::{BackupScripts, Component, MemberScripts, ScriptKind};
 
 impl Renderer {
     /// Whether `name` declares scripts that change its members, so that the state file tracks its members.
     pub fn has_member_list(&self, name: &ComponentName) -> bool {
-        self.component(name).is_some_and(|component| component.members.is_some())
+        self.member_scripts(name).is_some()
     }
 
     /// Whether a removed member can be added again without a new machine.
     pub fn can_rejoin(&self, name: &ComponentName) -> bool {
-        self.component(name)
-            .and_then(|component| component.members.as_ref())
-            .is_some_and(|members| members.can_rejoin)
+        self.member_scripts(name).is_some_and(|members| members.can_rejoin)
     }
 
     /// The components that have a member list, in boot order.
@@ -30,8 +28,8 @@ impl Renderer {
         names.sorted_by_key(|name| (self.wave(name), *name)).collect()
     }
 
-    fn member_script(&self, name: &ComponentName, change: MemberChange) -> Option<&String> {
-        Some(self.component(name)?.members.as_ref()?.template(change))
+    fn member_scripts(&self, name: &ComponentName) -> Option<&MemberScripts> {
+        self.component(name)?.members.as_ref()
     }
 
     pub fn backup(&self, name: &ComponentName) -> Option<&BackupScripts> {
@@ -80,8 +78,8 @@ impl Session<'_> {
             let Some(PendingMemberChange { kind, node: member, address, .. }) = pending.cloned() else {
                 continue;
             };
-            let Some(template) = self.renderer.member_script(name, kind) else { continue };
-            let script = self.renderer.expander(name, node, self.cluster).file(template)?;
+            let Some(scripts) = self.renderer.member_scripts(name) else { continue };
+            let script = self.renderer.expander(name, node, self.cluster).file(scripts.template(kind))?;
             let operation = MemberOperation { serial: list.serial, kind, node: member, address, script };
             operations.insert(name.clone(), operation);
         }

@@ -1,20 +1,14 @@
-//! Passes the blueprint's `alerts` section to the stack, and checks it against Alertmanager's own settings.
+//! Checks the blueprint's `alerts` section against the stack and against Alertmanager's own settings.
 
 use castrum_model::names::ComponentName;
 use serde_json::{Value, json};
 
 use super::KubernetesComponent::{Alertmanager, Prometheus};
 use super::Stack;
-use crate::blueprint::{Alerts, StackConfig};
+use crate::blueprint::StackConfig;
 use crate::document::{Code, Problem};
 
 impl Stack {
-    /// Provides the template variable `alerts`, and gives the section's secrets to Alertmanager.
-    #[must_use]
-    pub fn with_alerts(self, alerts: Alerts) -> Self {
-        Self { alerts, ..self }
-    }
-
     /// Whether the component `name` connects to the URLs of the `alerts` section.
     pub(super) fn uses_alert_targets(&self, name: &ComponentName) -> bool {
         !self.alerts.is_empty() && name.as_str() == Alertmanager.as_str()
@@ -30,21 +24,18 @@ impl Stack {
     /// Rejects an `alerts` section that no component would act on, and the setting that `alerts.webhook` replaces.
     pub fn check_alerts(&self, config: &StackConfig) -> Option<Problem> {
         if !self.sends_alerts() {
-            return (!self.alerts.is_empty()).then(|| Problem {
-                keys: vec!["alerts".to_owned()],
-                code: Code::Conflict,
-                message: "`alerts` needs the Kubernetes stack's `prometheus` and `alertmanager`".to_owned(),
-                hint: Some("enable both components in `stack.settings`, or remove the section".to_owned()),
-            });
+            let message = "`alerts` needs the Kubernetes stack's `prometheus` and `alertmanager`";
+            let hint = "enable both components in `stack.settings`, or remove the section";
+            return (!self.alerts.is_empty())
+                .then(|| Problem::new(&["alerts"], Code::Conflict, message, hint));
         }
 
         let [receiver] = receivers(config) else { return None };
-        (self.alerts.webhook.is_none() && is_only_a_chat_url(receiver)).then(|| Problem {
-            keys: ["stack", "settings", "alertmanager", "receivers"].map(str::to_owned).into(),
+        (self.alerts.webhook.is_none() && is_only_a_chat_url(receiver)).then(|| {
+            let message = "`alerts.webhook` replaces a receiver that has only the URL of a chat";
+            let hint = "write `alerts: { webhook: \"env:NAME\" }` at the top level instead";
             // This code keeps the URL out of the error's excerpt.
-            code: Code::BadSecret,
-            message: "`alerts.webhook` replaces a receiver that has only the URL of a chat".to_owned(),
-            hint: Some("write `alerts: { webhook: \"env:NAME\" }` at the top level instead".to_owned()),
+            Problem::new(&["stack", "settings", "alertmanager", "receivers"], Code::BadSecret, message, hint)
         })
     }
 
@@ -79,7 +70,7 @@ mod tests {
         );
         let blueprint = check(&read("test.yaml", text.as_bytes())).unwrap().blueprint;
         let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
-        (stack.without_disabled(&blueprint.stack).with_alerts(blueprint.alerts), blueprint.stack)
+        (stack.without_disabled(&blueprint.stack).with_sections(&blueprint), blueprint.stack)
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Passes the blueprint's `backup` section to the stack, and defines the backup scripts that a component can declare.
+//! The blueprint's `backup` section in the stack, and the backup scripts that a component can declare.
 //!
 //! Each script runs with `sh -eu` as root on a master, in a temporary directory, which is always removed afterwards.
 
@@ -9,12 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::{KubernetesComponent, Stack};
 
 impl Stack {
-    /// Provides the template variable `backup`, and gives the bucket's credential to the component `backup`.
-    #[must_use]
-    pub fn with_backup(self, backup: Option<BackupSettings>) -> Self {
-        Self { backup, ..self }
-    }
-
     pub fn backup_settings(&self) -> Option<&BackupSettings> {
         self.backup.as_ref()
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// How disruptive a change is for a node, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum ChangeClass {
     /// Applied while the process keeps running.
@@ -19,16 +19,10 @@ pub enum ChangeClass {
     Forbidden,
 }
 
-impl ChangeClass {
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
 /// Whether a change can be rolled back, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[derive(strum::IntoStaticStr)]
+#[derive(strum::Display)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Reversibility {
     /// Reverting the change restores the original state.
@@ -38,10 +32,4 @@ pub enum Reversibility {
     Compensable,
     /// The change cannot be rolled back.
     Irreversible,
-}
-
-impl Reversibility {
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }

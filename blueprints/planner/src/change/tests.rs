@@ -166,12 +166,7 @@ fn lines(applied: &AppliedConfigs, after: &Platform, deployed: &DeployedVersions
             _ => String::new(),
         };
         let hint = hint.as_ref().map_or_default(|hint| format!(" ({hint})"));
-        format!(
-            "{} {} {}: {attribute}{values} -- {reason}{hint}",
-            change.component,
-            class.as_str(),
-            undo.as_str()
-        )
+        format!("{} {class} {undo}: {attribute}{values} -- {reason}{hint}", change.component)
     };
     changes.iter().flat_map(|change| change.differences.iter().map(|d| line(change, d))).collect()
 }

@@ -74,7 +74,7 @@ impl StepId {
             Self::SetPeers { .. } => "record WireGuard peers".to_owned(),
             Self::EndRestore { component } => format!("end restore of {component}"),
             Self::Renew { .. } => format!("renew certificate of {nodes}"),
-            Self::AdvanceKeyRotation { from } => format!("advance key rotation from {}", from.as_str()),
+            Self::AdvanceKeyRotation { from } => format!("advance key rotation from {from}"),
             Self::EndReplacement { .. } => format!("end replacement of {nodes}"),
             Self::Decommission { stage, .. } => match stage {
                 DecommissionStep::Cordon => format!("cordon {nodes}"),

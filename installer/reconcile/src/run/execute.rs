@@ -98,7 +98,7 @@ impl Effect {
                 let days = certificate.expires.since(certificate.issued) / (24 * 60 * 60 * 1000);
                 format!("certificate issued for {days} days")
             }
-            Self::RotationAdvanced(keys) => format!("key rotation is now in stage `{}`", keys.stage.as_str()),
+            Self::RotationAdvanced(keys) => format!("key rotation is now in stage `{}`", keys.stage),
             Self::Decommissioned(_, DecommissionStage::Cordoned) => "cordoned".to_owned(),
             Self::Decommissioned(_, DecommissionStage::DrainTimedOut(remaining)) => {
                 format!("{remaining} workloads did not stop before the timeout")

@@ -97,7 +97,7 @@ impl InvariantChecker {
             .iter()
             .find(|(node, trust)| declared(node) && (is_unready(trust) || is_locked_out(trust)));
         if let Some((node, trust)) = behind {
-            let detail = format!("{node} in stage `{}`: {trust:?}", keys.stage.as_str());
+            let detail = format!("{node} in stage `{}`: {trust:?}", keys.stage);
             self.violation(MUTUAL_TRUST, detail);
         }
     }

@@ -209,12 +209,8 @@ fn report_undeclared<'a>(
 ) {
     let hint = did_you_mean(name, declared)
         .unwrap_or_else(|| "declare it under `variables` in the blueprint".to_owned());
-    composer.error(
-        Code::UnknownReference,
-        span,
-        format!("the variable {} is not declared", quote(name)),
-        &hint,
-    );
+    let message = format!("the variable {} is not declared", quote(name));
+    composer.error(Code::UnknownReference, span, message, &hint);
 }
 
 struct Expander<'a> {

@@ -5,9 +5,9 @@ use castrum_config::stack::Stack;
 use castrum_config::stacks;
 use castrum_model::diagnostic::quote;
 use castrum_model::names::SiteName;
-use castrum_model::settings::suggestion;
+use castrum_model::settings::{plain_text, suggestion};
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
-use castrum_project::settings_schema::{ANY_ITEM, Schema, join, nested_fields, show};
+use castrum_project::settings_schema::{ANY_ITEM, Schema, join, nested_fields};
 use castrum_project::validation::ask_provider;
 use castrum_provider::ValidationRequest;
 
@@ -61,7 +61,7 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
         provider: Some(provider.to_owned()),
         kind: schema.kind(),
         required,
-        default: schema.get("default").map(show),
+        default: schema.get("default").map(plain_text),
         description: schema
             .description()
             .unwrap_or_else(|| format!("The {scope} settings of provider `{provider}`.")),

@@ -45,7 +45,7 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
         RotationStage::Steady
     };
     if stage != RotationStage::Steady {
-        let text = format!("a key rotation is already in progress (stage `{}`)", stage.as_str());
+        let text = format!("a key rotation is already in progress (stage `{stage}`)");
         let blueprint = context.project.blueprint_path().display();
         return Err(Error::refused(text)
             .hint(format!("run `castrum apply {blueprint}` to finish it"))
