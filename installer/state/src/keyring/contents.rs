@@ -6,6 +6,8 @@ use castrum_model::names::{ClusterId, Digest, NodeName};
 use castrum_model::trust::{JoinToken, VerifyingKey, exposed_token};
 use castrum_pki::{Secret, Seeds};
 use serde::{Deserialize, Serialize};
+use serde_with::As;
+use serde_with::base64::Base64;
 
 use super::inputs::InputsKey;
 
@@ -18,7 +20,7 @@ pub(super) struct Contents {
     pub(super) created: u64,
     /// The CA's private key: ECDSA P-256, in PKCS #8.
     pub(super) ca_key: Secret,
-    #[serde(with = "base64_text")]
+    #[serde(with = "As::<Base64>")]
     pub(super) ca_certificate: Vec<u8>,
     /// When the CA certificate expires, in Unix seconds. No issued certificate outlives it.
     pub(super) ca_not_after: u64,
@@ -67,7 +69,7 @@ pub(super) enum Rotation {
     Reissue {
         /// When the rotation (not this stage) began, in Unix seconds.
         begun: u64,
-        #[serde(with = "base64_text")]
+        #[serde(with = "As::<Base64>")]
         former_ca: Vec<u8>,
         former_verify: VerifyingKey,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,7 +88,7 @@ pub(super) struct StoredToken(#[serde(with = "exposed_token")] pub(super) JoinTo
 pub(super) struct NextKeys {
     /// The CA's private key: ECDSA P-256, in PKCS #8.
     pub(super) ca_key: Secret,
-    #[serde(with = "base64_text")]
+    #[serde(with = "As::<Base64>")]
     pub(super) ca_certificate: Vec<u8>,
     /// When the CA certificate expires, in Unix seconds.
     pub(super) ca_not_after: u64,
@@ -117,7 +119,7 @@ pub struct EnrolledKey {
     /// The time when the node joined, in Unix seconds.
     pub joined: u64,
     /// The public key (SPKI, DER). Empty in keyrings from Castrum versions that did not store it.
-    #[serde(default, with = "base64_text", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, with = "As::<Base64>", skip_serializing_if = "Vec::is_empty")]
     pub public_key: Vec<u8>,
     /// The issue time of the latest certificate, in Unix seconds.
     #[serde(default)]
@@ -133,20 +135,4 @@ pub struct EnrolledKey {
     pub renewed_after_expiry: bool,
     /// The pinned SSH host keys from the node's join request, each as `TYPE BASE64`.
     pub host_keys: BTreeSet<String>,
-}
-
-/// Serializes non-secret bytes as base64.
-mod base64_text {
-    use base64::Engine as _;
-    use base64::engine::general_purpose::STANDARD;
-    use serde::de::Error as _;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(bytes))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        STANDARD.decode(String::deserialize(from)?).map_err(D::Error::custom)
-    }
 }

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::slice;
 use std::time::Duration;
-use std::{fmt, slice};
 
 use castrum_config::watch::KEYRING_IDENTITY_VARIABLE;
 use castrum_model::names::ClusterId;
@@ -42,6 +42,8 @@ impl Metadata {
 }
 
 /// An encrypted keyring, in a local file or in the state bucket.
+#[derive(derive_more::Debug)]
+#[debug("KeyringFile({})", storage.path().display())]
 pub struct KeyringFile {
     storage: Storage,
     cluster: ClusterId,
@@ -337,16 +339,6 @@ impl KeyringFile {
         let bytes =
             encrypt().map_err(|source| KeyringError::Write { path: self.path().to_path_buf(), source })?;
         self.storage.write(&bytes)
-    }
-}
-
-impl fmt::Debug for KeyringFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyringFile")
-            .field("path", &self.path())
-            .field("cluster", &self.cluster)
-            .field("unlock", &self.unlock)
-            .finish_non_exhaustive()
     }
 }
 

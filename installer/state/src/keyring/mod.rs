@@ -27,7 +27,6 @@ mod unlock;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::{Signature, VerifyingKey, signing_input};
@@ -56,6 +55,8 @@ pub use storage::{Storage, storage_of};
 pub use unlock::{Passphrase, Unlock};
 
 /// The decrypted keyring of one cluster.
+#[derive(derive_more::Debug)]
+#[debug("Keyring({})", contents.cluster)]
 pub struct Keyring {
     contents: Contents,
     signer: Ed25519KeyPair,
@@ -179,13 +180,4 @@ fn verifying_key(signer: &Ed25519KeyPair) -> VerifyingKey {
 
 fn signer(key: &Secret) -> Result<Ed25519KeyPair, IssueError> {
     Ed25519KeyPair::from_pkcs8(key.bytes()).map_err(|_| IssueError::SigningKey)
-}
-
-impl fmt::Debug for Keyring {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Keyring")
-            .field("cluster", &self.contents.cluster)
-            .field("enrollments", &self.contents.enrollments.len())
-            .finish_non_exhaustive()
-    }
 }

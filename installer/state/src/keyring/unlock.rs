@@ -1,7 +1,6 @@
 //! The secret that unlocks the keyring and backups: a passphrase, or an age identity file outside the project.
 
 use std::ffi::OsString;
-use std::fmt;
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
@@ -41,6 +40,8 @@ const MAX_SECRET_FILE: usize = 64 * 1024;
 pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// A passphrase with a redacted `Debug` output.
+#[derive(derive_more::Debug)]
+#[debug("Passphrase(redacted)")]
 pub struct Passphrase {
     pub(super) text: SecretString,
     /// The key that was last unlocked or created. It saves running scrypt again.
@@ -75,12 +76,6 @@ impl Passphrase {
             Some(key) if key.wrapped.as_deref() == Some(wrapped) => Ok(key.clone()),
             _ => Ok(cached.insert(EncryptionKey::from_wrapped(wrapped, &self.text, path)?).clone()),
         }
-    }
-}
-
-impl fmt::Debug for Passphrase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Passphrase(redacted)")
     }
 }
 

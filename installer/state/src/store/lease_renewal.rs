@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use castrum_model::names::Digest;
-use castrum_provider::Clock as _;
 use tokio::sync::{mpsc, oneshot};
 
 use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
@@ -17,7 +16,6 @@ use super::lease::{
 };
 use super::lease_guard::{LeaseGuard, LeaseLost, monotonic_now};
 use super::probe::ProbeError;
-use crate::clock::SystemClock;
 use crate::text::{clean, utc};
 
 /// The name of the lease object, which points to all other state.
@@ -190,7 +188,7 @@ impl LeaseRenewer {
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(RenewerRequest::Pin(file, digest, answer)) => {
-                        let next = self.record.renewed(SystemClock.now()).pinning(file, digest);
+                        let next = self.record.renewed(castrum_provider::now()).pinning(file, digest);
                         let ended = match lost.clone() { None => self.swap(next).await, Some(lost) => Err(lost) };
                         lost = ended.clone().err();
                         let _ = answer.send(ended);
@@ -208,7 +206,7 @@ impl LeaseRenewer {
                 },
                 () = tokio::time::sleep(TICK), if lost.is_none() => {
                     if monotonic_now() >= self.term.renew_at() {
-                        let next = self.record.renewed(SystemClock.now());
+                        let next = self.record.renewed(castrum_provider::now());
                         lost = self.swap(next).await.err();
                     }
                 }

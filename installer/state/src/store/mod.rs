@@ -31,10 +31,7 @@ use castrum_config::blueprint::StateBackendConfig;
 use castrum_model::names::{ClusterId, ClusterName};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::record::LockError;
-use castrum_provider::Clock as _;
 use ring::rand::{SecureRandom as _, SystemRandom};
-
-use crate::clock::SystemClock;
 
 pub use backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
 pub use blueprint_file::{ReadBlueprintError, is_stream, read_blueprint};
@@ -264,7 +261,7 @@ impl Project {
             return false;
         }
         // The lease of a killed process remains until it is taken over, so check its expiry.
-        let is_live = |lease: &Lease| lease.holder.run == *run && lease.expires_at > SystemClock.now();
+        let is_live = |lease: &Lease| lease.holder.run == *run && lease.expires_at > castrum_provider::now();
         let elsewhere = || self.remote.as_ref()?.lease().ok()?.filter(is_live);
         CommandLock::is_held_by(&self.work_dir(), run) || elsewhere().is_some()
     }

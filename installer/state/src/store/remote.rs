@@ -21,7 +21,6 @@ use std::time::Duration;
 use backon::Retryable as _;
 use bytes::Bytes;
 use castrum_model::names::Digest;
-use castrum_provider::Clock as _;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 
@@ -32,7 +31,6 @@ use super::lease_renewal::{self, AcquireLeaseError, RenewerRequest};
 use super::probe::probe;
 use super::remote_journal::{self, JournalChunks, JournalMessage, RemoteJournal};
 use super::{LockHolder, StateError, random_bytes};
-use crate::clock::SystemClock;
 
 /// How long to wait for the journal to be flushed and the lease to be released at the end of a run.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -40,6 +38,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The state of one cluster in a state backend.
+#[derive(derive_more::Debug)]
+#[debug("RemoteState({})", backend.name())]
 pub struct RemoteState {
     backend: Arc<dyn StateBackend>,
     length_ms: u64,
@@ -94,7 +94,7 @@ impl RemoteState {
         self.block(probe(&*self.backend, &format!("{}-{suffix}", holder.run)))?;
 
         let lease = |token| {
-            let now = SystemClock.now();
+            let now = castrum_provider::now();
             Lease {
                 id: format!("{token}-{suffix}"),
                 who: who.clone(),
@@ -327,12 +327,6 @@ impl Drop for RemoteState {
     }
 }
 
-impl std::fmt::Debug for RemoteState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RemoteState").field("backend", &self.name()).finish_non_exhaustive()
-    }
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -355,6 +349,6 @@ pub fn user_at_host() -> String {
 /// Returns six random hex digits, which distinguish leases with the same fencing token.
 fn random_suffix() -> String {
     // Fall back to the time. Mutual exclusion comes from the backend, not from this suffix.
-    let number = random_bytes().map_or_else(|_| SystemClock.now().0, u64::from_le_bytes);
+    let number = random_bytes().map_or_else(|_| castrum_provider::now().0, u64::from_le_bytes);
     format!("{:06x}", number & 0x00ff_ffff)
 }
