@@ -12,7 +12,6 @@
 use std::env;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use castrum_common::atomic;
@@ -95,30 +94,6 @@ impl Cache {
         copied.map_err(ArtifactError::file("copy a file to", &self.root))?;
         let (digest, size) = writer.finish();
         self.store(staged, digest, size)
-    }
-
-    /// Returns the path of an executable copy of the regular file `path` in a bundle, extracting it on first use.
-    pub fn program(&self, bundle: &Digest, path: &str) -> Result<PathBuf> {
-        let target = self.program_path(bundle, path);
-        if target.is_file() {
-            return Ok(target);
-        }
-        let source = self.blob_path(bundle);
-        let staging = self.staging()?;
-        let mut staged = staging.file()?;
-        let extract = || {
-            let mut archive = tar::Archive::new(zstd::Decoder::new(File::open(&source)?)?);
-            for entry in archive.entries()? {
-                let mut entry = entry?;
-                if entry.header().entry_type().is_file() && entry.path()? == Path::new(path) {
-                    io::copy(&mut entry, &mut staged)?;
-                    return persist_program(staged, &target);
-                }
-            }
-            Err(io::Error::other(format!("the bundle has no regular file `{path}`")))
-        };
-        extract().map_err(ArtifactError::file("extract a program from", &source))?;
-        Ok(target)
     }
 
     pub(crate) fn program_path(&self, blob: &Digest, path: &str) -> PathBuf {
@@ -235,13 +210,6 @@ impl Staging {
         NamedTempFile::new_in(self.path())
             .map_err(ArtifactError::file("create a staging file in", self.path()))
     }
-}
-
-/// Makes a staged file executable, and moves it to `target`.
-pub(crate) fn persist_program(staged: NamedTempFile, target: &Path) -> io::Result<()> {
-    staged.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
-    fs::create_dir_all(atomic::directory_of(target))?;
-    atomic::persist(staged, target)
 }
 
 /// Blocks until `dir` is exclusively locked. Dropping the returned file releases the lock.

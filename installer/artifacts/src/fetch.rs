@@ -9,8 +9,7 @@ use castrum_model::names::Digest;
 use castrum_model::package::LockedPackage;
 use tokio::time::{self, MissedTickBehavior};
 
-use super::download::Downloader;
-use super::download::file_name;
+use super::download::{Downloader, file_name};
 use super::{Archive, ArtifactError, Cache, Listener, Progress, Result, Stage};
 use crate::mirror::{Locked, Specs};
 
@@ -57,7 +56,6 @@ pub(crate) async fn fetch_file(
     let staging = cache.staging()?;
     let to = staging.path().join("download");
     let watch = || Some(progress(name, to.metadata().ok()?.len(), size));
-    // Boxed, because the future of every operation would otherwise contain the HTTP client's.
     with_progress(downloader.download(url, &to), watch, listener).await?;
     let size = verify_and_store(cache, to, name, sha256).await?;
     listener(progress(name, size, size));

@@ -1,15 +1,16 @@
-//! Programs from conda packages and archives, to run on this machine.
+//! Programs from conda packages, archives and bundles, to run on this machine.
 
-use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use castrum_common::atomic;
 use castrum_config::stack::CondaPackage;
+use castrum_model::names::Digest;
 use rattler_conda_types::Subdir;
 use tokio::sync::Mutex;
 
-use super::cache::persist_program;
-use super::download::Downloader;
-use super::download::file_name;
+use super::download::{Downloader, file_name};
 use super::fetch::fetch_archive;
 use super::spec::conda_url;
 use super::tree::{Filter, Node, Tree};
@@ -28,6 +29,17 @@ pub async fn conda_program(
 ) -> Result<PathBuf> {
     let archive = Archive::new(conda_url(channel, Subdir::Linux64, &package.file)?, package.sha256.clone());
     archived_program(cache, archive, path).await
+}
+
+impl Cache {
+    /// Returns the path of an executable copy of the regular file `path` in a bundle, extracting it on first use.
+    pub fn program(&self, bundle: &Digest, path: &str) -> Result<PathBuf> {
+        let target = self.program_path(bundle, path);
+        if !target.is_file() {
+            extract(self, &Archive::new(bundle.to_string(), bundle.clone()), path.to_owned(), &target)?;
+        }
+        Ok(target)
+    }
 }
 
 pub(crate) async fn archived_program(cache: &Cache, archive: Archive, path: &str) -> Result<PathBuf> {
@@ -56,7 +68,13 @@ fn extract(cache: &Cache, archive: &Archive, path: String, target: &Path) -> Res
     let Some(Node::File { content, .. }) = nodes.get(&path) else {
         return Err(ArtifactError::MissingPath { archive: name.to_owned(), path });
     };
+
     let mut staged = staging.file()?;
-    let copied = io::copy(&mut spool.reader(*content), &mut staged);
-    copied.and_then(|_| persist_program(staged, target)).map_err(ArtifactError::file("write", target))
+    let install = || {
+        io::copy(&mut spool.reader(*content), &mut staged)?;
+        staged.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
+        fs::create_dir_all(atomic::directory_of(target))?;
+        atomic::persist(staged, target)
+    };
+    install().map_err(ArtifactError::file("write", target))
 }

@@ -12,7 +12,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write as _};
 use std::os::unix::fs::FileExt as _;
 
 use super::elf::{Version, needed_libc, needed_libraries};
-use super::{ArtifactError, Result, paths};
+use super::{ArtifactError, Result, digest_of, paths};
 
 /// Size limit of a bundle's uncompressed files. A larger one indicates an attack or a mistake.
 const MAX_BYTES: u64 = 8 << 30;
@@ -177,9 +177,9 @@ impl Tree {
     fn same(&self, one: &Node, other: &Node) -> io::Result<bool> {
         match (one, other) {
             (Node::Dir { .. }, Node::Dir { .. }) => Ok(true),
-            (Node::File { mode: one_mode, content: one }, Node::File { mode, content }) => {
-                Ok(one_mode == mode && self.spool.same(*one, *content)?)
-            }
+            (Node::File { mode: one_mode, content: one }, Node::File { mode, content }) => Ok(one_mode
+                == mode
+                && digest_of(&mut self.read(*one))? == digest_of(&mut self.read(*content))?),
             _ => Ok(one == other),
         }
     }
@@ -385,26 +385,6 @@ impl Spool {
             self.end += count as u64;
             if self.end > MAX_BYTES {
                 return Err(EntryError::Rule(TOO_LARGE));
-            }
-        }
-    }
-
-    fn same(&self, one: Content, other: Content) -> io::Result<bool> {
-        if one.size != other.size {
-            return Ok(false);
-        }
-        let mut one = self.reader(one);
-        let mut other = self.reader(other);
-        let mut left = vec![0; 1 << 16];
-        let mut right = vec![0; 1 << 16];
-        loop {
-            let count = one.read(&mut left)?;
-            other.read_exact(&mut right[..count])?;
-            if left[..count] != right[..count] {
-                return Ok(false);
-            }
-            if count == 0 {
-                return Ok(true);
             }
         }
     }

@@ -8,8 +8,7 @@ use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
 use serde::Serialize;
 
-use super::download::Downloader;
-use super::download::file_name;
+use super::download::{Downloader, file_name};
 use super::{Archive, ArtifactError, Cache, Result};
 
 /// The environment variable with the URL of a mirror that has a directory for each project.
