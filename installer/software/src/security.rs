@@ -9,7 +9,6 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Role;
 use itertools::Itertools;
-use serde::Deserialize;
 use serde_json::Value;
 
 use crate::kubernetes::manifest::{display_name, list, name_of, namespace_of, string};
@@ -76,135 +75,54 @@ pub struct NeededException {
     feature: String,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodSpec {
-    host_network: bool,
-    #[serde(rename = "hostPID")]
-    host_pid: bool,
-    #[serde(rename = "hostIPC")]
-    host_ipc: bool,
-    security_context: SecurityContext,
-    containers: Vec<Container>,
-    init_containers: Vec<Container>,
-    volumes: Vec<BTreeMap<String, Value>>,
-    tolerations: Vec<Toleration>,
-    priority_class_name: String,
+/// Also finds the pods of custom resources that have a pod template.
+fn pod_spec(object: &Value) -> Option<&Value> {
+    object.pointer(match string(object, "/kind") {
+        "Pod" => "/spec",
+        "CronJob" => "/spec/jobTemplate/spec/template/spec",
+        _ => "/spec/template/spec",
+    })
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Container {
-    security_context: SecurityContext,
-    ports: Vec<ContainerPort>,
-}
+/// Charts often leave a key without a value, so null counts as absent.
+fn privileged_features(pod: &Value) -> Vec<&str> {
+    let containers = || list(pod, "/containers").iter().chain(list(pod, "/initContainers"));
+    let mut ports = containers().flat_map(|container| list(container, "/ports"));
+    let mut features = vec![
+        ("hostNetwork", pod["hostNetwork"] == true),
+        ("hostPID", pod["hostPID"] == true),
+        ("hostIPC", pod["hostIPC"] == true),
+        ("hostPath", list(pod, "/volumes").iter().any(|volume| !volume["hostPath"].is_null())),
+        ("hostPort", ports.any(|port| port["hostPort"].as_u64().is_some_and(|number| number != 0))),
+    ];
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ContainerPort {
-    host_port: u16,
-}
-
-/// The fields of both the pod's and a container's context.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct SecurityContext {
-    privileged: bool,
-    capabilities: Capabilities,
-    proc_mount: String,
-    seccomp_profile: Profile,
-    app_armor_profile: Profile,
-    se_linux_options: Profile,
-    sysctls: Vec<Sysctl>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Capabilities {
-    add: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Profile {
-    r#type: String,
-}
-
-#[derive(Deserialize)]
-struct Sysctl {
-    name: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Toleration {
-    key: String,
-    effect: String,
-}
-
-impl PodSpec {
-    /// Also finds the pods of custom resources that have a pod template.
-    fn of(object: &Value) -> Option<Self> {
-        let pointer = match string(object, "/kind") {
-            "Pod" => "/spec",
-            "CronJob" => "/spec/jobTemplate/spec/template/spec",
-            _ => "/spec/template/spec",
-        };
-        Self::deserialize(without_nulls(object.pointer(pointer)?)).ok()
-    }
-
-    fn privileged_features(&self) -> Vec<&str> {
-        let containers = || self.containers.iter().chain(&self.init_containers);
-        let mut features = vec![
-            ("hostNetwork", self.host_network),
-            ("hostPID", self.host_pid),
-            ("hostIPC", self.host_ipc),
-            ("hostPath", self.volumes.iter().any(|volume| volume.contains_key("hostPath"))),
-            ("hostPort", containers().flat_map(|container| &container.ports).any(|port| port.host_port != 0)),
-        ];
-
-        for context in
-            containers().map(|container| &container.security_context).chain([&self.security_context])
-        {
-            let selinux = &context.se_linux_options.r#type;
-            features.extend([
-                ("privileged", context.privileged),
-                ("procMount", context.proc_mount == "Unmasked"),
-                ("seccompProfile", context.seccomp_profile.r#type == "Unconfined"),
-                ("appArmorProfile", context.app_armor_profile.r#type == "Unconfined"),
-                ("seLinuxOptions", !selinux.is_empty() && !selinux.starts_with("container_")),
-            ]);
-            for name in &context.capabilities.add {
-                features.push((name, !CAPABILITIES.contains(&name.as_str())));
-            }
-            for Sysctl { name } in &context.sysctls {
-                features.push((name, !SYSCTLS.iter().any(|safe| name.starts_with(safe))));
-            }
+    for context in containers().chain([pod]).map(|owner| &owner["securityContext"]) {
+        let selinux = string(context, "/seLinuxOptions/type");
+        features.extend([
+            ("privileged", context["privileged"] == true),
+            ("procMount", context["procMount"] == "Unmasked"),
+            ("seccompProfile", context["seccompProfile"]["type"] == "Unconfined"),
+            ("appArmorProfile", context["appArmorProfile"]["type"] == "Unconfined"),
+            ("seLinuxOptions", !selinux.is_empty() && !selinux.starts_with("container_")),
+        ]);
+        for name in list(context, "/capabilities/add").iter().filter_map(Value::as_str) {
+            features.push((name, !CAPABILITIES.contains(&name)));
         }
-
-        features.into_iter().filter(|(_, is_used)| *is_used).map(|(name, _)| name).collect()
+        for name in list(context, "/sysctls").iter().filter_map(|sysctl| sysctl["name"].as_str()) {
+            features.push((name, !SYSCTLS.iter().any(|safe| name.starts_with(safe))));
+        }
     }
 
-    fn tolerates(&self, role: Role) -> bool {
-        let name = if role == Role::Master { "control-plane".to_owned() } else { role.to_string() };
-        let taint = format!("node-role.kubernetes.io/{name}");
-        self.tolerations.iter().any(|Toleration { key, effect }| {
-            (key.is_empty() || *key == taint) && matches!(effect.as_str(), "" | "NoSchedule")
-        })
-    }
+    features.into_iter().filter(|(_, is_used)| *is_used).map(|(name, _)| name).collect()
 }
 
-/// Charts often leave a key without a value.
-fn without_nulls(value: &Value) -> Value {
-    match value {
-        Value::Array(items) => items.iter().filter(|item| !item.is_null()).map(without_nulls).collect(),
-        Value::Object(fields) => fields
-            .iter()
-            .filter(|(_, field)| !field.is_null())
-            .map(|(key, field)| (key, without_nulls(field)))
-            .collect(),
-        scalar => scalar.clone(),
-    }
+fn tolerates(pod: &Value, role: Role) -> bool {
+    let name = if role == Role::Master { "control-plane".to_owned() } else { role.to_string() };
+    let taint = format!("node-role.kubernetes.io/{name}");
+    list(pod, "/tolerations").iter().filter(|toleration| toleration.is_object()).any(|toleration| {
+        let key = string(toleration, "/key");
+        (key.is_empty() || key == taint) && matches!(string(toleration, "/effect"), "" | "NoSchedule")
+    })
 }
 
 /// The exceptions that `objects` need, unless a Namespace among them or in `live_namespaces` has the label.
@@ -216,19 +134,19 @@ pub fn needed_exceptions(
     let mut needed = Vec::new();
     for object in objects {
         let mut features = Vec::new();
-        if let Some(pod) = PodSpec::of(object) {
-            features.extend(
-                pod.privileged_features().into_iter().map(|name| (Exception::Privileged, name.to_owned())),
-            );
-            if pod.priority_class_name.starts_with("system-") {
-                features.push((Exception::SystemPriority, pod.priority_class_name.clone()));
+        if let Some(pod) = pod_spec(object) {
+            for name in privileged_features(pod) {
+                features.push((Exception::Privileged, name.to_owned()));
             }
-            let roles = [Role::Master, Role::Agent, Role::PublicAgent]
-                .into_iter()
-                .filter(|role| pod.tolerates(*role));
-            features.extend(
-                roles.map(|role| (Exception::Placement(role), format!("a toleration for {role} nodes"))),
-            );
+            let priority = string(pod, "/priorityClassName");
+            if priority.starts_with("system-") {
+                features.push((Exception::SystemPriority, priority.to_owned()));
+            }
+            for role in [Role::Master, Role::Agent, Role::PublicAgent] {
+                if tolerates(pod, role) {
+                    features.push((Exception::Placement(role), format!("a toleration for {role} nodes")));
+                }
+            }
         }
         if object["kind"] == "Service" && !list(object, "/spec/externalIPs").is_empty() {
             features.push((Exception::ExternalIps, "externalIPs".to_owned()));

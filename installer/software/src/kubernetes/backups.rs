@@ -8,7 +8,7 @@ use castrum_model::names::NodeName;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::{Client, CustomResourceExt as _, Resource as _};
+use kube::{Client, CustomResourceExt as _};
 use serde_json::json;
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta};
@@ -45,12 +45,7 @@ pub async fn job(client: &Client, name: &str) -> Result<Option<BackupJob>, Error
 
 /// Returns `None` if the API does not serve the kind.
 pub async fn create_job(client: &Client, name: &str, spec: &JobSpec) -> Result<Option<BackupJob>, Error> {
-    let object = json!({
-        "apiVersion": BackupJob::api_version(&()),
-        "kind": BackupJob::kind(&()),
-        "metadata": { "name": name },
-        "spec": spec,
-    });
+    let object = json!(BackupJob::new(name, spec.clone()));
     client.all::<BackupJob>().apply(name, "castrum", &object).await
 }
 

@@ -7,6 +7,8 @@ use castrum_planner::software::ReleaseChange;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::ResourceExt as _;
 use kube::api::{Patch, PatchParams, Request};
+use kube::runtime::wait::Condition as _;
+use kube::runtime::wait::conditions::is_crd_established;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -67,7 +69,7 @@ impl Kubernetes {
         self.client.request_text(request.map_err(kube::Error::BuildRequest)?.map(|_| yaml.into())).await?;
         api.merge(name, &json!({ "metadata": { "annotations": { OWNER_ANNOTATION: release } } })).await?;
 
-        while !api.find(name).await?.is_some_and(is_established) {
+        while !is_crd_established().matches_object(api.find(name).await?.as_ref()) {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -141,11 +143,6 @@ impl Kubernetes {
         let is_other = owner != release && History::all(&self.client).await?.iter().any(is_owner);
         Ok(is_other.then(|| format!("the release `{owner}`")))
     }
-}
-
-fn is_established(crd: Crd) -> bool {
-    let conditions = crd.status.and_then(|status| status.conditions).unwrap_or_default();
-    conditions.iter().any(|condition| condition.type_ == "Established" && condition.status == "True")
 }
 
 fn is_below(path: &str, name: &str) -> bool {

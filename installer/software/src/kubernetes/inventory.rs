@@ -34,7 +34,7 @@ pub async fn image_users(client: &Client, scope: &Scope) -> Result<BTreeMap<Stri
     }
 
     for kind in workloads::KINDS {
-        for workload in workloads::list_within(client, scope, kind, "").await? {
+        for workload in workloads::list(client, scope, kind, "").await? {
             if !workload.conditions.iter().any(|condition| condition.is_any_of(&["Complete", "Failed"])) {
                 add(format!("{kind} {}/{}", workload.namespace(), workload.counts.name), &workload.pod_spec);
             }

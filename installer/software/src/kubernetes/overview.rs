@@ -147,7 +147,7 @@ impl Reader<'_> {
         for kind in workloads::KINDS {
             let group = if kind.ends_with("Job") { "batch" } else { "apps" };
             let scope = self.permitted(group, &format!("{}s", kind.to_lowercase())).await?;
-            live.extend(workloads::list_within(self.client, &scope, kind, "").await?);
+            live.extend(workloads::list(self.client, &scope, kind, "").await?);
         }
 
         let now = Timestamp::now();

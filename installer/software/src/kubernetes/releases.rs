@@ -31,6 +31,7 @@ use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::health::ReleaseWorkload;
 use super::history::{History, RELEASE_NAME_ANNOTATION, ReleaseId, revision_number};
 use super::manifest::{list, name_of, namespace_of, string};
+use super::scope::Scope;
 use super::volumes::{ClaimMeta, claim_name};
 use super::workloads::{self, LiveWorkload, timestamp};
 use crate::Error;
@@ -385,7 +386,7 @@ async fn list_kinds(
         };
 
         if !is_extension(version) && workloads::KINDS.contains(&kind) {
-            for live in workloads::list(client, kind, HELM_SELECTOR).await? {
+            for live in workloads::list(client, &Scope::All, kind, HELM_SELECTOR).await? {
                 let body = json!({ "status": { "observedGeneration": live.observed_generation } });
                 add(live.metadata.clone(), body, Some(live.into()));
             }

@@ -8,8 +8,8 @@ use castrum_model::names::NodeName;
 use castrum_provider::poll::Poller;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::jiff;
+use kube::Client;
 use kube::api::{Patch, PatchParams};
-use kube::{Client, Resource as _};
 use serde_json::json;
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta};
@@ -31,12 +31,7 @@ pub async fn get(client: &Client, name: &str) -> Result<Option<VolumeMove>, Erro
 
 pub async fn create(client: &Client, spec: &MoveSpec) -> Result<VolumeMove, Error> {
     let name = format!("{}-{:x}", spec.source, jiff::Timestamp::now().as_millisecond());
-    let object = json!({
-        "apiVersion": VolumeMove::api_version(&()),
-        "kind": VolumeMove::kind(&()),
-        "metadata": { "name": name },
-        "spec": spec,
-    });
+    let object = VolumeMove::new(&name, spec.clone());
     Ok(client.all().patch(&name, &PatchParams::apply("castrum").force(), &Patch::Apply(&object)).await?)
 }
 

@@ -55,13 +55,8 @@ impl Condition {
     }
 }
 
-/// The workloads in all namespaces that match the label `selector`. Empty unless `kind` is one of [`KINDS`].
-pub async fn list(client: &Client, kind: &str, selector: &str) -> Result<Vec<LiveWorkload>, Error> {
-    list_within(client, &Scope::All, kind, selector).await
-}
-
-/// Like [`list`], for the namespaces of `scope`.
-pub async fn list_within(
+/// The workloads in `scope` that match the label `selector`. Empty unless `kind` is one of [`KINDS`].
+pub async fn list(
     client: &Client,
     scope: &Scope,
     kind: &str,
