@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
 use crate::ingress::rules;
+use crate::records::recorded;
 
 /// The `ConfigMap` that records which namespace owns each host, and each name in a certificate.
 pub const RECORD_NAME: &str = "ingress-hosts";
@@ -29,5 +30,5 @@ pub fn hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
 
 /// Empty if the record or its `key` is missing or malformed.
 pub fn recorded_owners(record: Option<&ConfigMap>, key: &str) -> Owners {
-    record.and_then(|record| serde_json::from_str(record.data.as_ref()?.get(key)?).ok()).unwrap_or_default()
+    record.and_then(|record| recorded(record, key)).unwrap_or_default()
 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend,
 
 use crate::access_rules::{AccessRule, ServiceRules};
 use crate::keys::SYSTEM_NAMESPACE;
+use crate::records::recorded;
 
 const CLASS: &str = "traefik";
 pub const MATCHER_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.pathmatcher";
@@ -67,7 +68,7 @@ pub fn problem_key(kind: &str, name: &str) -> String {
 
 /// The reason why the gateway cannot serve an object, or a part of it. `record` is [`PROBLEMS_NAME`].
 pub fn recorded_problem(record: &ConfigMap, namespace: &str, key: &str) -> Option<String> {
-    serde_json::from_str::<BTreeMap<String, String>>(record.data.as_ref()?.get(namespace)?).ok()?.remove(key)
+    recorded::<BTreeMap<String, String>>(record, namespace)?.remove(key)
 }
 
 /// The namespace and the text of each warning in `record`, which is [`PROBLEMS_NAME`].

@@ -17,6 +17,7 @@ pub mod observability;
 pub mod pods;
 pub mod pulls;
 pub mod quantity;
+pub mod records;
 pub mod requests;
 pub mod scheduling;
 mod schema;

@@ -13,8 +13,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use castrum_kube_api::keys::owner_key;
-use castrum_kube_runtime::api::{self, ignore_race, only};
+use castrum_kube_api::records::recorded;
+use castrum_kube_runtime::api::{self, delete_object, only};
 use castrum_kube_runtime::controller::{Lenient, RESYNC};
+use castrum_kube_runtime::files::read_text;
 use castrum_kube_runtime::status::{StatusFile, describe};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams};
@@ -229,7 +231,7 @@ impl Applier {
 
     async fn read_record(&self) -> Result<Option<Record>> {
         let object = self.records().get_opt(&self.name()).await?;
-        Ok(object.and_then(|object| serde_json::from_str(object.data?.get(RECORD_KEY)?).ok()))
+        Ok(object.and_then(|object| recorded(&object, RECORD_KEY)))
     }
 
     async fn write_record(&self, record: &Record) -> Result<()> {
@@ -263,7 +265,7 @@ impl Applier {
             None => Api::all_with(self.client.clone(), resource),
         };
         if *action == Action::Delete {
-            return ignore_race(api.delete(&name, &only(&object.body)).await);
+            return delete_object(&api, &object.body).await;
         }
         if *action == Action::CreateIfMissing && api.get_metadata_opt(&name).await?.is_some() {
             return Ok(());
@@ -292,9 +294,9 @@ impl Applier {
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    let unreadable = || format!("failed to read {}", args.file.display());
-    let text = std::fs::read_to_string(&args.file).with_context(unreadable)?;
-    let desired = parse(&text, &owner_key(&args.owner)).with_context(unreadable)?;
+    let text = read_text(&args.file)?;
+    let desired = parse(&text, &owner_key(&args.owner));
+    let desired = desired.with_context(|| format!("failed to read {}", args.file.display()))?;
     let mut applier = Applier {
         client: api::client().await?,
         owner: args.owner,

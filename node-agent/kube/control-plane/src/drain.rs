@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use castrum_kube_runtime::api::{
-    self, MergePatch, NodeSpecPatch, ignore_race, is_cordoned, node_selector, only,
+    self, MergePatch, NodeSpecPatch, delete_object, ignore_race, is_cordoned, node_selector,
 };
 use castrum_kube_runtime::controller::list_with;
 use castrum_kube_runtime::eviction::{CORDON_ANNOTATION, evict, is_cordoned_for_move};
@@ -172,8 +172,7 @@ pub async fn remove(name: &str) -> Result<()> {
         sleep(BALANCER_DELAY).await;
     }
 
-    let deleted = nodes.delete(&node.name_any(), &only(&node)).await;
-    ignore_race(deleted).with_context(|| format!("failed to delete the Node of {name}"))
+    delete_object(&nodes, &node).await.with_context(|| format!("failed to delete the Node of {name}"))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use castrum_kube_api::keys::{OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
 use castrum_kube_api::scheduling::parse_taint;
-use castrum_kube_runtime::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race, only};
+use castrum_kube_runtime::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, delete_object, ignore_race};
 use castrum_kube_runtime::controller::{Controller, list, list_with};
 use castrum_kube_runtime::status::describe;
 use k8s_openapi::api::core::v1::{Node, NodeStatus, Taint};
@@ -138,7 +138,7 @@ async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
         let name = node.name_any();
         if is_of_earlier_instance(node, declared) {
             tracing::info!("deleting the Node {name}, because it has a new instance");
-            let deleted = ignore_race(api.delete(&name, &only(node)).await);
+            let deleted = delete_object(api, node).await;
             outcome = outcome.and(deleted.with_context(|| format!("failed to delete the Node {name}")));
             continue;
         }

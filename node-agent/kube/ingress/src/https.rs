@@ -11,7 +11,6 @@ mod schedule;
 
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
-use std::time::Duration;
 
 use anyhow::Result;
 use axum::Router;
@@ -36,10 +35,7 @@ pub async fn answer_challenges(pending: Cache<Challenge>) -> Result<()> {
     let listener = server::listen(Ipv4Addr::UNSPECIFIED, CHALLENGE_PORT).await?;
     let mut connections = VecDeque::new();
     loop {
-        let Ok((socket, _)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
-        };
+        let (socket, _) = server::accept(&listener).await;
         let connection =
             http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service.clone());
         connections.push_back(tokio::spawn(connection));

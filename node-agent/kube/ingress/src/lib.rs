@@ -100,30 +100,25 @@ struct Caches {
 
 impl Caches {
     fn watch(controller: &Controller, client: &Client) -> Self {
-        let config_maps = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
         Self {
-            challenges: controller.watch(config_maps.clone(), "", Challenge::from_record),
-            records: controller.watch(config_maps, "", |map| {
+            challenges: controller.watch(api::config_maps(client), "", Challenge::from_record),
+            records: controller.watch(api::config_maps(client), "", |map| {
                 [RECORD_NAME, PROBLEMS_NAME].contains(&map.name_any().as_str()).then(|| map.clone())
             }),
-            namespaces: controller.watch(Api::all(client.clone()), "", |namespace: &Namespace| {
+            namespaces: controller.watch_all(client, |namespace: &Namespace| {
                 Some((namespace.name_any(), namespace.labels().clone()))
             }),
             // Helm stores each revision of a release in a large Secret.
             secrets: controller.watch(Api::all(client.clone()), "owner!=helm", UsableSecret::new),
-            services: controller.watch(Api::all(client.clone()), "", Backend::from_service),
-            endpoints: controller.watch(Api::all(client.clone()), "", backends::endpoints),
-            ingresses: controller.watch(Api::all(client.clone()), "", |ingress: &Ingress| {
+            services: controller.watch_all(client, Backend::from_service),
+            endpoints: controller.watch_all(client, backends::endpoints),
+            ingresses: controller.watch_all(client, |ingress: &Ingress| {
                 is_built_in(ingress).then(|| Arc::new(ingress.clone()))
             }),
-            middlewares: controller
-                .watch(Api::all(client.clone()), "", |each| Some(Arc::new(Declared::new(each)))),
-            classes: controller
-                .watch(Api::all(client.clone()), "", |each: &GatewayClass| Some(Arc::new(each.clone()))),
-            gateways: controller
-                .watch(Api::all(client.clone()), "", |each: &Gateway| Some(Arc::new(each.clone()))),
-            http_routes: controller
-                .watch(Api::all(client.clone()), "", |each: &HttpRoute| Some(Arc::new(each.clone()))),
+            middlewares: controller.watch_all(client, |each| Some(Arc::new(Declared::new(each)))),
+            classes: controller.watch_all(client, |each: &GatewayClass| Some(Arc::new(each.clone()))),
+            gateways: controller.watch_all(client, |each: &Gateway| Some(Arc::new(each.clone()))),
+            http_routes: controller.watch_all(client, |each: &HttpRoute| Some(Arc::new(each.clone()))),
         }
     }
 

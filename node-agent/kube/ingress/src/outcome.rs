@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, Owners, RECORD_NAME};
 use castrum_kube_api::ingress::{PROBLEMS_NAME, WARNING_KIND, problem_key};
-use castrum_kube_runtime::api::{self, SYSTEM_NAMESPACE, ignore_race};
+use castrum_kube_runtime::api::{self, ignore_race};
 use castrum_kube_runtime::events::{MAX_WARNINGS, Warnings};
 use castrum_kube_runtime::public_agents::Address;
 use castrum_kube_runtime::status::describe;
@@ -16,7 +16,7 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::api::PostParams;
-use kube::{Api, Client, Resource};
+use kube::{Client, Resource};
 
 use crate::collections::Key;
 use crate::gateway_api::attachment::Gateways;
@@ -76,8 +76,7 @@ async fn replace_changed(client: &Client, name: &str, record: &ConfigMap, update
     if updated == record {
         return Ok(());
     }
-    let api = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
-    Ok(ignore_race(api.replace(name, &PostParams::default(), updated).await)?)
+    Ok(ignore_race(api::config_maps(client).replace(name, &PostParams::default(), updated).await)?)
 }
 
 async fn report(

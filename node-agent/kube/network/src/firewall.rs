@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
 use castrum_kube_runtime::controller::Controller;
-use castrum_kube_runtime::status::replace_file;
+use castrum_kube_runtime::files::replace_file;
 use ipnet::Ipv4Net;
 use itertools::Itertools;
 use tokio::io::AsyncWriteExt as _;

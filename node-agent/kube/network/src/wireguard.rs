@@ -23,7 +23,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_runtime::controller::Controller;
-use castrum_kube_runtime::status::replace_file;
+use castrum_kube_runtime::files::replace_file;
 use castrum_model::names::NodeName;
 use castrum_model::wireguard::{PORT, PathCondition, PeerList, REPORT_FILE, Report};
 use rtnetlink::Handle;

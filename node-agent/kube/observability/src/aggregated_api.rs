@@ -22,9 +22,6 @@ use axum::Router;
 use castrum_kube_runtime::controller::Controller;
 use castrum_kube_runtime::tls::TlsFiles;
 use castrum_kube_runtime::{api, server};
-use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
 
 use discovery::{OBSERVABILITY, PORT};
 use failure::Failure;
@@ -79,11 +76,7 @@ pub async fn run(args: Args) -> Result<()> {
 /// Keeps answering while the API is down. Kubernetes deletes no namespace while a registered group does not answer.
 async fn serve(tls: &TlsFiles, router: Router) -> Result<()> {
     let router = router.fallback(async || Failure::not_found("the server has no such resource"));
-    let service = TowerToHyperService::new(router);
 
     let listener = server::listen(Ipv4Addr::LOCALHOST, PORT).await?;
-    server::accept_tls_from(listener, &tls.acceptor()?, |stream| async move {
-        Ok(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await?)
-    })
-    .await
+    server::serve_https(listener, &tls.acceptor()?, router).await
 }

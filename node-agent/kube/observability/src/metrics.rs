@@ -9,8 +9,9 @@ use axum::Router;
 use castrum_kube_api::backups::{BackupStatus, DATA_KEY, STATUS_CONFIG_MAP};
 use castrum_kube_api::https::{self, HostProblem};
 use castrum_kube_api::quantity::parse_bytes;
+use castrum_kube_api::records::recorded;
 use castrum_kube_api::volumes::Volume;
-use castrum_kube_runtime::api::{self, NODE_LABEL, SYSTEM_NAMESPACE};
+use castrum_kube_runtime::api::{self, NODE_LABEL};
 use castrum_kube_runtime::controller::Controller;
 use castrum_kube_runtime::server;
 use castrum_kube_runtime::tls::TlsFiles;
@@ -41,8 +42,7 @@ fn backup_status(map: &ConfigMap) -> Option<String> {
     if map.name_any() != STATUS_CONFIG_MAP {
         return None;
     }
-    let status: BackupStatus = serde_json::from_str(map.data.as_ref()?.get(DATA_KEY)?).ok()?;
-    Some(backup_metrics(&status))
+    Some(backup_metrics(&recorded(map, DATA_KEY)?))
 }
 
 fn backup_metrics(status: &BackupStatus) -> String {
@@ -73,8 +73,7 @@ fn expiring_certificates(map: &ConfigMap) -> Option<String> {
     if map.name_any() != https::CONFIG_MAP {
         return None;
     }
-    let problems: Vec<HostProblem> =
-        serde_json::from_str(map.data.as_ref()?.get(https::PROBLEMS_KEY)?).ok()?;
+    let problems: Vec<HostProblem> = recorded(map, https::PROBLEMS_KEY)?;
 
     let expiring = problems.iter().filter(|problem| problem.is_expiring);
     let lines: Vec<_> = expiring
@@ -93,12 +92,11 @@ fn label_value(text: &str) -> String {
 pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let controller = Controller::default();
-    let restarts = controller.watch(Api::all(client.clone()), "", restarts);
+    let restarts = controller.watch_all(&client, restarts);
     let claim_sizes = controller.watch(Api::all(client.clone()), NODE_LABEL, size_series);
-    let reports =
-        controller.watch(Api::namespaced(client.clone(), SYSTEM_NAMESPACE), "", |map: &ConfigMap| {
-            backup_status(map).or_else(|| expiring_certificates(map))
-        });
+    let reports = controller.watch(api::config_maps(&client), "", |map| {
+        backup_status(map).or_else(|| expiring_certificates(map))
+    });
 
     let (publish, page) = watch::channel(String::new());
     let reconcile = async || {

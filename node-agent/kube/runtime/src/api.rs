@@ -1,6 +1,7 @@
 //! The connection to the Kubernetes API, and helpers that several roles share.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use castrum_model::names::NodeName;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Bytes};
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeCondition, Taint};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::client::ClientBuilder;
 use kube::config::KubeConfigOptions;
@@ -24,11 +25,16 @@ use serde_json::json;
 use tokio::time::timeout;
 use tower::util::MapResponseLayer;
 
-use crate::controller::list_with;
+use crate::controller::{find, list_with};
 use crate::tls::Reloading;
 
 /// A kubelet cannot give its Node this label.
 const INGRESS_LABEL: &str = "node-restriction.kubernetes.io/castrum-ingress";
+
+/// A kind of object that has its own Rust type, unlike a `DynamicObject`.
+pub trait TypedResource: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug {}
+
+impl<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug> TypedResource for K {}
 
 /// Whether the node accepts outside traffic.
 pub fn is_ingress(node: &Node) -> bool {
@@ -80,6 +86,21 @@ pub async fn is_ready(client: &Client) -> bool {
     matches!(timeout(Duration::from_secs(10), client.request_text(request)).await, Ok(Ok(_)))
 }
 
+/// The API for the kind and the namespace of `object`.
+pub fn api_of<K: TypedResource<Scope = NamespaceResourceScope>>(client: &Client, object: &K) -> Api<K> {
+    Api::namespaced(client.clone(), &object.namespace().unwrap_or_default())
+}
+
+/// The API for the `ConfigMap`s of the system namespace.
+pub fn config_maps(client: &Client) -> Api<ConfigMap> {
+    Api::namespaced(client.clone(), SYSTEM_NAMESPACE)
+}
+
+/// A `ConfigMap` of the system namespace. It is empty if it does not exist.
+pub async fn read_config_map(client: &Client, name: &str) -> Result<ConfigMap> {
+    Ok(find(config_maps(client), name).await?.unwrap_or_default())
+}
+
 /// The label selector for the objects of the node that Castrum calls `node`.
 pub fn node_selector(node: &str) -> String {
     format!("{NODE_LABEL}={node}")
@@ -103,13 +124,9 @@ pub fn address(node: &Node, kind: &str) -> Option<Ipv4Addr> {
 /// Writes the status of `object`, unless the object has changed since it was read.
 pub async fn replace_status<K>(client: &Client, object: &K) -> Result<()>
 where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-        + Clone
-        + Serialize
-        + DeserializeOwned
-        + std::fmt::Debug,
+    K: TypedResource<Scope = NamespaceResourceScope> + Serialize,
 {
-    let api = Api::<K>::namespaced(client.clone(), &object.namespace().unwrap_or_default());
+    let api = api_of(client, object);
     let replaced = api.replace_status(&object.name_any(), &PostParams::default(), object).await;
     ignore_race(replaced).context("failed to write the status")
 }
@@ -117,7 +134,7 @@ where
 /// Merges fields into the status of `object`. Fails with a conflict if the object has changed since it was read.
 pub async fn merge_status<K>(api: &Api<K>, object: &K, status: &impl Serialize) -> kube::Result<()>
 where
-    K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
+    K: TypedResource,
 {
     let patch = json!({ "metadata": { "resourceVersion": object.resource_version() }, "status": status });
     api.patch_status(&object.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
@@ -136,6 +153,14 @@ pub fn ignore_race<T>(result: kube::Result<T>) -> kube::Result<()> {
 /// Whether the object only waits for its finalizers or its grace period.
 pub fn is_deleted(object: &impl Resource) -> bool {
     object.meta().deletion_timestamp.is_some()
+}
+
+/// Deletes `object`, unless it is gone or a later object has its name.
+pub async fn delete_object<K>(api: &Api<K>, object: &K) -> kube::Result<()>
+where
+    K: Resource + Clone + DeserializeOwned + Debug,
+{
+    ignore_race(api.delete(&object.name_any(), &only(object)).await)
 }
 
 /// Limits a deletion to `object`, so that it spares a later object with the same name.
@@ -219,10 +244,7 @@ impl MergePatch {
         Some(patch)
     }
 
-    pub async fn send<K>(&self, api: &Api<K>, name: &str) -> kube::Result<K>
-    where
-        K: Clone + DeserializeOwned + std::fmt::Debug,
-    {
+    pub async fn send<K: TypedResource>(&self, api: &Api<K>, name: &str) -> kube::Result<K> {
         api.patch(name, &PatchParams::default(), &Patch::Merge(self)).await
     }
 }

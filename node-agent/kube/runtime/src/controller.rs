@@ -4,7 +4,6 @@ mod lenient;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +11,12 @@ use anyhow::{Context as _, Result, anyhow};
 use futures_util::StreamExt as _;
 use kube::api::ListParams;
 use kube::runtime::watcher::{self, Event, watcher};
-use kube::{Api, Resource, ResourceExt as _};
-use serde::de::DeserializeOwned;
+use kube::{Api, Client, Resource, ResourceExt as _};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::api::TypedResource;
 use crate::status::{StatusFile, describe};
 pub use lenient::Lenient;
 
@@ -44,14 +43,13 @@ impl Controller {
     /// summary starts a pass.
     pub fn watch<K, T>(&self, api: Api<K>, selector: &str, summarize: fn(&K) -> Option<T>) -> Cache<T>
     where
-        K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug + Send + 'static,
+        K: TypedResource + Send + 'static,
         T: Clone + PartialEq + Send + Sync + 'static,
     {
         let (sender, receiver) =
             watch::channel(Store::new(format!("the API has not listed the {} yet", K::plural(&()))));
-        let mut events =
-            watcher(Lenient::api(api), watcher::Config::default().labels(selector).page_size(PAGE_SIZE))
-                .boxed();
+        let config = watcher::Config::default().labels(selector).page_size(PAGE_SIZE);
+        let mut events = watcher(Lenient::api(api), config).boxed();
         let summarize = move |read: &Lenient<K>| summarize(read.object.as_ref()?);
         let changed = Arc::clone(&self.changed);
 
@@ -83,6 +81,15 @@ impl Controller {
             }
         });
         Cache(receiver)
+    }
+
+    /// Like [`Self::watch`], for all objects of a kind in all namespaces.
+    pub fn watch_all<K, T>(&self, client: &Client, summarize: fn(&K) -> Option<T>) -> Cache<T>
+    where
+        K: TypedResource + Send + 'static,
+        T: Clone + PartialEq + Send + Sync + 'static,
+    {
+        self.watch(Api::all(client.clone()), "", summarize)
     }
 
     /// Starts a pass when it is notified, for inputs other than API objects.
@@ -128,27 +135,18 @@ impl Controller {
 }
 
 /// Lists objects once, without a cache. Like a watch, it skips an object of a tenant that cannot be decoded.
-pub async fn list<K>(api: Api<K>) -> Result<Vec<K>>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
-{
+pub async fn list<K: TypedResource>(api: Api<K>) -> Result<Vec<K>> {
     list_with(api, &ListParams::default()).await
 }
 
-pub async fn list_with<K>(api: Api<K>, params: &ListParams) -> Result<Vec<K>>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
-{
+pub async fn list_with<K: TypedResource>(api: Api<K>, params: &ListParams) -> Result<Vec<K>> {
     let listed = Lenient::api(api).list(params).await;
     let listed = listed.with_context(|| format!("failed to list the {}", K::plural(&())))?;
     Ok(listed.into_iter().filter_map(|read| read.object).collect())
 }
 
 /// Reads one object, and decodes it like [`list`].
-pub async fn find<K>(api: Api<K>, name: &str) -> Result<Option<K>>
-where
-    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
-{
+pub async fn find<K: TypedResource>(api: Api<K>, name: &str) -> Result<Option<K>> {
     Ok(Lenient::api(api).get_opt(name).await?.and_then(|read| read.object))
 }
 

@@ -8,10 +8,10 @@ use k8s_openapi::api::policy::v1::Eviction;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Preconditions};
 use kube::api::PostParams;
 use kube::core::Status;
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Client, ResourceExt as _};
 use tokio::time::timeout;
 
-use crate::api::ignore_race;
+use crate::api::{api_of, ignore_race};
 use crate::status::describe;
 
 /// Marks Castrum's cordons, so that Castrum never undoes an operator's `kubectl cordon`.
@@ -46,13 +46,10 @@ pub async fn evict(client: &Client, pod: &Pod) -> Result<(), String> {
         delete_options: Some(DeleteOptions { preconditions, ..DeleteOptions::default() }),
     };
 
-    let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
+    let pods = api_of(client, pod);
     let params = PostParams::default();
-    let response = timeout(
-        EVICTION_TIMEOUT,
-        pods.create_subresource::<_, Status>("eviction", &name, &params, &eviction),
-    )
-    .await;
+    let request = pods.create_subresource::<_, Status>("eviction", &name, &params, &eviction);
+    let response = timeout(EVICTION_TIMEOUT, request).await;
     let response = response.map_err(|_| format!("the eviction of {namespace}/{name} timed out"))?;
     ignore_race(response).map_err(|error| describe_refusal(&namespace, &name, error))
 }

@@ -4,6 +4,7 @@ pub mod api;
 pub mod controller;
 pub mod events;
 pub mod eviction;
+pub mod files;
 pub mod lease;
 pub mod public_agents;
 pub mod server;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use k8s_openapi::api::core::v1::Node;
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Client, ResourceExt as _};
 use serde::Deserialize;
 
 use crate::api::{self, NODE_LABEL};
@@ -64,7 +64,7 @@ pub struct PublicAgents(Cache<PublicAgent>);
 
 impl PublicAgents {
     pub fn watch(controller: &Controller, client: &Client) -> Self {
-        Self(controller.watch(Api::all(client.clone()), "", |node: &Node| {
+        Self(controller.watch_all(client, |node: &Node| {
             let name = node.labels().get(NODE_LABEL)?;
             api::is_ingress(node).then(|| PublicAgent {
                 name: name.clone(),

@@ -2,7 +2,7 @@
 //! fields of an object nor the items of a list.
 
 use std::collections::VecDeque;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -38,22 +38,29 @@ const MAX_API_FAILURES: u32 = 3;
 /// server then closes all connections, so that clients turn to another master.
 pub async fn serve(client: &Client, tls: &TlsFiles, port: u16, router: Router) -> Result<()> {
     let acceptor = tls.acceptor()?;
-    let service = TowerToHyperService::new(router.layer(map_request(async |request: Request| {
+    let router = router.layer(map_request(async |request: Request| {
         if request.method() == Method::GET { Ok(request) } else { Err(StatusCode::FORBIDDEN) }
-    })));
-    let respond = |stream: TlsStream<TcpStream>| async move {
-        Ok(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await?)
-    };
+    }));
 
     loop {
+        let listener = listen(Ipv4Addr::UNSPECIFIED, port).await?;
         tokio::select! {
-            result = accept_tls(&acceptor, port, respond.clone()) => return result,
+            result = serve_https(listener, &acceptor, router.clone()) => return result,
             () = api_outage(client) => tracing::warn!("the API is down; refusing connections until it returns"),
         }
         while !api::is_ready(client).await {
             sleep(Duration::from_secs(1)).await;
         }
     }
+}
+
+/// Answers all requests with `router`, also while the API is down.
+pub async fn serve_https(listener: TcpListener, acceptor: &TlsAcceptor, router: Router) -> Result<()> {
+    let service = TowerToHyperService::new(router);
+    let respond = |stream: TlsStream<TcpStream>| async move {
+        Ok(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await?)
+    };
+    accept_tls_from(listener, acceptor, respond).await
 }
 
 async fn api_outage(client: &Client) {
@@ -66,6 +73,16 @@ async fn api_outage(client: &Client) {
 
 pub async fn listen(address: Ipv4Addr, port: u16) -> Result<TcpListener> {
     TcpListener::bind((address, port)).await.with_context(|| format!("failed to listen on port {port}"))
+}
+
+/// Waits for a connection. Retries after a failure, as when a flood of connections has used up the file descriptors.
+pub async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(connection) => return connection,
+            Err(_) => sleep(Duration::from_millis(100)).await,
+        }
+    }
 }
 
 /// Calls `respond` for each client that completes the handshake. Dropping the future closes all connections.
@@ -93,11 +110,7 @@ pub async fn accept_tls_from<F: Future<Output = Result<()>> + Send + 'static>(
     loop {
         // The client reports a failed connection.
         while connections.try_join_next().is_some() {}
-        // For example, a flood of connections has used up the file descriptors.
-        let Ok((socket, _)) = listener.accept().await else {
-            sleep(Duration::from_millis(100)).await;
-            continue;
-        };
+        let (socket, _) = accept(&listener).await;
 
         handshakes.retain(|handshake| !handshake.is_closed());
         if handshakes.len() == MAX_HANDSHAKES {

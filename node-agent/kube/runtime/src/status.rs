@@ -1,13 +1,14 @@
 //! The status file through which a controller answers the node agent's `statusFile` check.
 
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use castrum_common::atomic;
 use rustix::fs::{Mode, OFlags};
+
+use crate::files::replace_file;
 
 /// The content of the file while there is no problem. Any other content describes the problem.
 const OK: &str = "ok";
@@ -49,25 +50,6 @@ pub fn last_change(paths: &[impl AsRef<Path>]) -> Option<SystemTime> {
 pub fn runtime_directory() -> Result<PathBuf> {
     let directory = std::env::var_os("RUNTIME_DIRECTORY");
     directory.map(PathBuf::from).context("$RUNTIME_DIRECTORY is not set: run this role from its systemd unit")
-}
-
-/// Replaces a file atomically and durably: after a power cut, it has all of its old text or all of the new.
-pub fn replace_file(path: &Path, text: &str) -> Result<()> {
-    atomic::replace(path, text.as_bytes(), 0o666)
-        .with_context(|| format!("failed to write {}", path.display()))
-}
-
-/// Flushes the file `from` before it gets the name `to`, and the directory afterwards.
-pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
-    atomic::commit(&File::open(from)?, from, to)
-}
-
-/// `None` only if the file does not exist. A file that cannot be read now may still have content that must be kept.
-pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>> {
-    match std::fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).with_context(|| format!("failed to read {}", path.display())),
-    }
 }
 
 /// Fails with the problem that the status file at `path` reports. Waits while a success is older than a path in `after`.

@@ -2,11 +2,11 @@
 
 mod reloading;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use castrum_common::tls::provider;
 use reqwest::ClientBuilder;
 use reqwest::redirect::Policy;
@@ -18,6 +18,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::files::read;
 pub use reloading::Reloading;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,10 +100,6 @@ fn parse_identity(pem: &[u8]) -> Result<Arc<CertifiedKey>> {
     let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
     let key = PrivateKeyDer::from_pem_slice(pem)?;
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &provider())?))
-}
-
-fn read(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))
 }
 
 /// A client that uses no proxy and none of the host's CAs.

@@ -38,7 +38,6 @@ use castrum_kube_runtime::controller::Controller;
 use castrum_kube_runtime::lease::{self, Candidate};
 use castrum_kube_runtime::status::StatusFile;
 use futures_util::future::join3;
-use kube::Api;
 
 use cluster::Cluster;
 
@@ -76,7 +75,7 @@ async fn run_controller(args: cluster::Args) -> Result<()> {
 
 async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
     let controller = Controller::default();
-    let cache = controller.watch(Api::all(cluster.client.clone()), "", |job: &BackupJob| Some(job.clone()));
+    let cache = controller.watch_all(&cluster.client, |job: &BackupJob| Some(job.clone()));
     let duration = || cluster.lease_duration();
     let candidate =
         Candidate { client: &cluster.client, lease: LEASE, node: cluster.node.as_str(), duration: &duration };

@@ -8,13 +8,13 @@
 //! Each step follows from the peers' member list and the files in [`STATE`], so it may be interrupted anywhere.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use castrum_kube_runtime::status::{describe, replace_file};
+use castrum_kube_runtime::files::{read, replace_file, unless_missing};
+use castrum_kube_runtime::status::describe;
 use castrum_kube_runtime::tls::TlsFiles;
 use futures_util::future::join_all;
 use itertools::Itertools as _;
@@ -70,8 +70,7 @@ enum Verdict {
 
 impl Config {
     fn read(path: &Path) -> Result<Self> {
-        let text = fs::read(path).with_context(|| format!("failed to read {}", path.display()))?;
-        Ok(serde_json::from_slice(&text)?)
+        Ok(serde_json::from_slice(&read(path)?)?)
     }
 
     /// The view that gives this master the fewest rights, because removed masters can have a quorum of their own. A removal
@@ -274,10 +273,7 @@ fn write(path: &str, text: &str) -> Result<()> {
 }
 
 fn remove(path: &str) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result.with_context(|| format!("failed to delete {path}")),
-    }
+    unless_missing(fs::remove_file(path)).map(drop).with_context(|| format!("failed to delete {path}"))
 }
 
 #[cfg(test)]

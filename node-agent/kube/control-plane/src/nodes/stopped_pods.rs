@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use castrum_kube_runtime::api::{ignore_race, only};
+use castrum_kube_runtime::api::{api_of, delete_object};
 use castrum_kube_runtime::controller::list_with;
 use castrum_kube_runtime::status::describe;
 use k8s_openapi::api::core::v1::Pod;
@@ -29,11 +29,8 @@ async fn delete_all(client: &Client) -> Result<()> {
     let pods = list_with(Api::<Pod>::all(client.clone()), &finished).await?;
 
     let mut outcome = Ok(());
-    for pod in pods {
-        if is_left_by_shutdown(&pod) {
-            let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
-            outcome = outcome.and(ignore_race(api.delete(&pod.name_any(), &only(&pod)).await));
-        }
+    for pod in pods.iter().filter(|pod| is_left_by_shutdown(pod)) {
+        outcome = outcome.and(delete_object(&api_of(client, pod), pod).await);
     }
     Ok(outcome?)
 }

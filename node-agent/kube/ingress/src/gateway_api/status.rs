@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
-use castrum_kube_runtime::api::{SYSTEM_NAMESPACE, ignore_race, merge_status};
+use castrum_kube_runtime::api::{SYSTEM_NAMESPACE, api_of, ignore_race, merge_status};
 use castrum_kube_runtime::public_agents::Address;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -88,7 +88,7 @@ pub async fn write_route(client: &Client, attached: &AttachedRoute, review: &Rev
     }
 
     let parents: Vec<_> = foreign.into_iter().chain(&entries).collect();
-    write(&Api::namespaced(client.clone(), &review.namespace), route, &json!({ "parents": parents })).await
+    write(&api_of(client, route), route, &json!({ "parents": parents })).await
 }
 
 /// A route counts as accepted while any of its rules is served. Events report the others.
@@ -134,8 +134,7 @@ impl Facts<'_> {
             "conditions": conditions(&gateway.status, gateway.metadata.generation, verdicts),
             "listeners": listeners.iter().map(|listener| self.listener(gateway, listener)).collect::<Value>(),
         });
-        write(&Api::namespaced(client.clone(), &gateway.namespace().unwrap_or_default()), gateway, &status)
-            .await
+        write(&api_of(client, gateway), gateway, &status).await
     }
 
     fn listener(&self, gateway: &Gateway, listener: &Listener) -> Value {

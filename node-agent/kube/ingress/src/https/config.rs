@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use castrum_kube_api::https::CONFIG_MAP;
+use castrum_kube_api::records::recorded;
 use castrum_model::https::Https;
 use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// Has the account and the certificates. A certificate's Secret is named after its host.
@@ -60,8 +60,4 @@ impl Challenge {
     pub fn from_record(record: &ConfigMap) -> Option<Self> {
         if record.name_any() == CONFIG_MAP { recorded(record, CHALLENGE_KEY) } else { None }
     }
-}
-
-pub fn recorded<T: DeserializeOwned>(record: &ConfigMap, key: &str) -> Option<T> {
-    serde_json::from_str(record.data.as_ref()?.get(key)?).ok()
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use castrum_kube_api::https::{CONFIG_MAP, PROBLEMS_KEY};
-use castrum_kube_runtime::api::{SYSTEM_NAMESPACE, ignore_race};
+use castrum_kube_api::records::recorded;
+use castrum_kube_runtime::api::{config_maps, ignore_race};
 use castrum_kube_runtime::lease::{self, Candidate};
 use castrum_kube_runtime::public_agents;
 use castrum_kube_runtime::status::describe;
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::acme::Session;
-use super::config::{CHALLENGE_KEY, Challenge, Config, Desired, Host, NAMESPACE, recorded};
+use super::config::{CHALLENGE_KEY, Challenge, Config, Desired, Host, NAMESPACE};
 use super::schedule::Ledger;
 use crate::args::{Args, read_json};
 use crate::collections::hash;
@@ -44,7 +45,7 @@ struct Record {
 
 impl Record {
     async fn read(client: &Client) -> Result<Self> {
-        let api = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
+        let api = config_maps(client);
         let stored = api.get(CONFIG_MAP).await?;
         Ok(Self { ledger: recorded(&stored, LEDGER_KEY).unwrap_or_default(), api, stored })
     }

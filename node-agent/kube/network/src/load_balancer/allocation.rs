@@ -13,7 +13,7 @@ use castrum_kube_runtime::events::{MAX_WARNINGS, Warnings};
 use castrum_kube_runtime::public_agents::{Address, PublicAgents, Settings};
 use castrum_kube_runtime::status::describe;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, PortStatus, Service};
-use kube::{Api, ResourceExt as _};
+use kube::ResourceExt as _;
 
 use super::{CONTROLLER, Port, granted_ports, own_service, published, requested_ports};
 
@@ -118,7 +118,7 @@ pub async fn run(args: Args) -> Result<()> {
     let events = Warnings::new(client.clone(), CONTROLLER);
     let controller = Controller::default();
     let public_agents = PublicAgents::watch(&controller, &client);
-    let services = controller.watch(Api::all(client.clone()), "", own_service);
+    let services = controller.watch_all(&client, own_service);
 
     let reconcile = async || {
         let settings = Settings::read(&args.settings)?;

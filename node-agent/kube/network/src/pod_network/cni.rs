@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use castrum_kube_runtime::status::{rename_durably, replace_file};
+use castrum_kube_runtime::files::{rename_durably, replace_file};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use castrum_kube_runtime::status::replace_file;
+use castrum_kube_runtime::files::replace_file;
 use ipnet::Ipv4Net;
 use tokio::sync::Notify;
 

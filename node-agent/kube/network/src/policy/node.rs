@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use castrum_kube_runtime::controller::Controller;
+use castrum_kube_runtime::files::read_text;
 use castrum_kube_runtime::server::HEARTBEAT;
 use castrum_kube_runtime::status::describe;
 use castrum_kube_runtime::tls::TlsFiles;
@@ -55,9 +56,7 @@ impl Subscription<'_> {
     async fn run(&self) -> Result<()> {
         let order = RandomState::new();
         loop {
-            let path = &self.args.masters;
-            let text = std::fs::read_to_string(path)
-                .with_context(|| format!("failed to read {}", path.display()))?;
+            let text = read_text(&self.args.masters)?;
 
             for master in text.split_whitespace().sorted_by_key(|master| order.hash_one(master)) {
                 if let Err(error) = self.follow(master).await {

@@ -9,7 +9,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
+use castrum_kube_api::keys::POLICY_REFUSALS;
 use castrum_kube_runtime::controller::{Controller, RESYNC};
 use castrum_kube_runtime::events::Warnings;
 use castrum_kube_runtime::sockets::DNS_ADDRESS;
@@ -18,9 +18,9 @@ use castrum_kube_runtime::tls::TlsFiles;
 use castrum_kube_runtime::{api, server};
 use http::StatusCode;
 use ipnet::Ipv4Net;
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
+use k8s_openapi::api::core::v1::{Namespace, Node};
 use kube::api::{ObjectMeta, PostParams};
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Client, ResourceExt as _};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -86,7 +86,7 @@ async fn report_refusals(client: &Client, events: &Warnings, namespaces: &[Strin
         events.send(&Namespace { metadata, ..Namespace::default() }, "PoliciesTooComplex", note).await;
     }
 
-    let records = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
+    let records = api::config_maps(client);
     let mut record = records.get(POLICY_REFUSALS).await?;
     let refusals: BTreeMap<_, _> =
         namespaces.iter().map(|name| (name.clone(), TOO_COMPLEX.to_owned())).collect();
@@ -101,18 +101,15 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let events = Warnings::new(client.clone(), "castrum.internal/network-policy");
     let controller = Controller::default();
-    let pods = controller.watch(Api::all(client.clone()), "", |pod| Endpoint::from_pod(pod).map(Arc::new));
-    let policies =
-        controller.watch(Api::all(client.clone()), "", |policy| Policy::from_object(policy).map(Arc::new));
-    let namespaces = controller.watch(Api::all(client.clone()), "", |namespace: &Namespace| {
-        Some((namespace.name_any(), namespace.labels().clone()))
-    });
-    let ingresses = controller.watch(Api::all(client.clone()), "", |node: &Node| {
+    let pods = controller.watch_all(&client, |pod| Endpoint::from_pod(pod).map(Arc::new));
+    let policies = controller.watch_all(&client, |policy| Policy::from_object(policy).map(Arc::new));
+    let namespaces = controller
+        .watch_all(&client, |namespace: &Namespace| Some((namespace.name_any(), namespace.labels().clone())));
+    let ingresses = controller.watch_all(&client, |node: &Node| {
         let range = pod_range(node)?;
         api::is_ingress(node).then(|| Arc::new(Endpoint::ingress(ingress_address(range))))
     });
-    let ranges = controller
-        .watch(Api::all(client.clone()), "", |node: &Node| Some((node.name_any(), pod_range(node)?)));
+    let ranges = controller.watch_all(&client, |node: &Node| Some((node.name_any(), pod_range(node)?)));
 
     let (publish, compiled) = watch::channel(None);
     let (send_refused, mut refused) = watch::channel(None);

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, anyhow};
 use castrum_kube_api::pods::is_ready;
-use castrum_kube_runtime::api::{ignore_race, only};
+use castrum_kube_runtime::api::{delete_object, ignore_race};
 use castrum_kube_runtime::controller::list_with;
 use castrum_kube_runtime::status::last_change;
 use k8s_openapi::api::apps::v1::DaemonSet;
@@ -196,8 +196,7 @@ impl ProbePods {
         if age(pod) < MIN_AGE {
             return Ok(());
         }
-        ignore_race(self.pods.delete(&pod.name_any(), &only(pod)).await)
-            .context("failed to replace the probe pod")
+        delete_object(&self.pods, pod).await.context("failed to replace the probe pod")
     }
 
     async fn find(&self, node: &str) -> Result<Option<Pod>> {

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use castrum_kube_runtime::status::{read_if_exists, rename_durably, replace_file};
+use castrum_kube_runtime::files::{read_if_exists, rename_durably, replace_file};
 use castrum_kube_runtime::tls::TlsFiles;
 use castrum_model::names::Digest;
 use castrum_model::wireguard::PublicKey;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::Result;
-use castrum_kube_runtime::status::{read_if_exists, replace_file};
+use castrum_kube_runtime::files::{read_if_exists, replace_file};
 use castrum_model::names::NodeName;
 use castrum_model::wireguard::PeerList;
 use serde::Serialize;

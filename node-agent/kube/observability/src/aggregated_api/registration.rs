@@ -1,7 +1,7 @@
 //! Registers a group with the API server, unless another server such as metrics-server has it.
 
 use anyhow::{Context as _, Result};
-use castrum_kube_runtime::api::{SYSTEM_NAMESPACE, ignore_race, only};
+use castrum_kube_runtime::api::{SYSTEM_NAMESPACE, delete_object, ignore_race};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
@@ -87,7 +87,7 @@ pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Res
             let object = APIService { metadata, spec: desired, status: None };
             ignore_race(api.patch(&name, &params, &Patch::Apply(object)).await)
         }
-        Action::Unregister => ignore_race(api.delete(&name, &only(&live)).await),
+        Action::Unregister => delete_object(&api, &live).await,
     };
     written.with_context(|| format!("failed to write the APIService {name}"))
 }

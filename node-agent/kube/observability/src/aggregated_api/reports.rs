@@ -13,11 +13,8 @@ use anyhow::Result;
 use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Json, Router};
-use castrum_kube_runtime::api::SYSTEM_NAMESPACE;
-use castrum_kube_runtime::controller::find;
 use castrum_kube_runtime::status::describe;
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{Api, Client};
+use kube::Client;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -45,13 +42,6 @@ struct Sources {
     client: Client,
     prometheus: Prometheus,
     ingress_nodes: PathBuf,
-}
-
-impl Sources {
-    /// A `ConfigMap` of the system namespace. It is empty if it does not exist.
-    async fn record(&self, name: &str) -> Result<ConfigMap> {
-        Ok(find(Api::namespaced(self.client.clone(), SYSTEM_NAMESPACE), name).await?.unwrap_or_default())
-    }
 }
 
 /// The part of a request's path that the API server has authorized.

@@ -20,12 +20,12 @@ const INTERVAL: Duration = Duration::from_secs(15);
 /// Keeps the metrics in `page` current. Does not affect the exporter's health.
 pub async fn export(client: &Client, page: watch::Sender<String>) -> Result<()> {
     let controller = Controller::default();
-    let apis = controller.watch(Api::all(client.clone()), "", faults::unavailable_api);
-    let workers = controller.watch(Api::all(client.clone()), "", faults::accepts_pods);
-    let ready = controller.watch(Api::all(client.clone()), "", faults::ready_service);
+    let apis = controller.watch_all(client, faults::unavailable_api);
+    let workers = controller.watch_all(client, faults::accepts_pods);
+    let ready = controller.watch_all(client, faults::ready_service);
     let webhooks = [
-        controller.watch(Api::all(client.clone()), "", |each| Some(faults::validating_services(each))),
-        controller.watch(Api::all(client.clone()), "", |each| Some(faults::mutating_services(each))),
+        controller.watch_all(client, |each| Some(faults::validating_services(each))),
+        controller.watch_all(client, |each| Some(faults::mutating_services(each))),
     ];
     let leases = Api::<Lease>::namespaced(client.clone(), LEASE_NAMESPACE);
     let leases = controller.watch(leases, "", |lease| Some(lease.clone()));

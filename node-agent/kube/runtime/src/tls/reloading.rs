@@ -9,7 +9,7 @@ use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use super::read;
+use crate::files::read;
 use crate::status::describe;
 
 /// A value that is built again when the content of a file has changed.

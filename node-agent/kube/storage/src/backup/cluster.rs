@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,14 @@ use anyhow::{Context as _, Result};
 use castrum_backup::storage::{self, Storage};
 use castrum_backup::{Keys, Store};
 use castrum_kube_api::backups::{DATA_KEY, EPOCH_CONFIG_MAP};
-use castrum_kube_runtime::api::{self, NODE_LABEL, SYSTEM_NAMESPACE};
+use castrum_kube_runtime::api::{self, NODE_LABEL};
 use castrum_kube_runtime::controller::find;
+use castrum_kube_runtime::files::read_text;
 use castrum_kube_runtime::lease;
 use castrum_kube_runtime::tls::TlsFiles;
 use castrum_model::backup::{BackupSettings, BackupSubject, Verification};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName};
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
 use serde::Deserialize;
 use tokio_rustls::TlsConnector;
@@ -110,7 +111,7 @@ impl Cluster {
 
     pub fn config(&self) -> Result<Config> {
         let path = &self.args.config;
-        let mut config: Config = serde_json::from_str(&read(path)?)
+        let mut config: Config = serde_json::from_str(&read_text(path)?)
             .with_context(|| format!("failed to parse {}", path.display()))?;
 
         // A new section reaches the file at once, but its credential comes with a restart.
@@ -126,7 +127,7 @@ impl Cluster {
     }
 
     fn keys(&self) -> Result<Keys> {
-        Ok(Keys::parse(&read(&self.args.keys)?)?)
+        Ok(Keys::parse(&read_text(&self.args.keys)?)?)
     }
 
     fn worker_at(&self, node: NodeName, address: IpAddr) -> Worker {
@@ -172,8 +173,8 @@ impl Cluster {
             .zip(self.args.credential.as_ref())
             .with_context(|| format!("{} lacks the `backup` section; run `castrum apply`", self.node))?;
 
-        let credential = read(credential)?;
-        let inputs = Digest::of_json(&(&settings, &credential, read(&self.args.keys)?));
+        let credential = read_text(credential)?;
+        let inputs = Digest::of_json(&(&settings, &credential, read_text(&self.args.keys)?));
         let store = match self.open_bucket.take() {
             Some((opened_from, store)) if opened_from == inputs => store,
             _ => self.store(storage::bucket(&settings, &credential)?)?,
@@ -184,20 +185,10 @@ impl Cluster {
     }
 
     pub async fn epoch(&self) -> Result<u64> {
-        let data = self.config_map(EPOCH_CONFIG_MAP).await?;
+        let data = api::read_config_map(&self.client, EPOCH_CONFIG_MAP).await?.data.unwrap_or_default();
         let epoch = data.get(DATA_KEY).map_or(Ok(0), |text| text.parse::<u64>());
         epoch.with_context(|| format!("the ConfigMap {EPOCH_CONFIG_MAP} is invalid"))
     }
-
-    /// The data of a `ConfigMap` in the system namespace. Empty if that does not exist.
-    pub async fn config_map(&self, name: &str) -> Result<BTreeMap<String, String>> {
-        let object = find(Api::<ConfigMap>::namespaced(self.client.clone(), SYSTEM_NAMESPACE), name).await?;
-        Ok(object.and_then(|object| object.data).unwrap_or_default())
-    }
-}
-
-fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use castrum_kube_api::backups::{BackupJob, JobStage, JobStatus, JobTask, Outcome, RestoreItem};
-use castrum_kube_runtime::api::{MergePatch, ignore_race, is_deleted, only};
+use castrum_kube_runtime::api::{MergePatch, delete_object, is_deleted};
 use castrum_kube_runtime::controller::{Cache, Controller, RESYNC};
 use castrum_kube_runtime::lease::spans_restore;
 use castrum_model::backup::BackupSubject;
@@ -143,7 +143,7 @@ async fn visit(cluster: &Rc<Cluster>, cached: &BackupJob, is_cancelled: &Cell<bo
     if job.status().held.is_empty() {
         set_finalizer(&api, &job, false).await?;
         if has_expired(&job.status(), jiff::Timestamp::now().as_second()) {
-            ignore_race(api.delete(job.name(), &only(cached)).await)?;
+            delete_object(&api, cached).await?;
         }
     }
     Ok(())

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use castrum_kube_api::claims::{TEMPORARY_LABEL, TEMPORARY_PREFIX};
-use castrum_kube_runtime::api::{ignore_race, only};
+use castrum_kube_runtime::api::{delete_object, ignore_race};
 use castrum_kube_runtime::controller::list;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
-use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
+use kube::api::{ApiResource, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -85,16 +85,12 @@ async fn delete_garbage(cluster: &Cluster, kind: &ApiResource) -> Result<()> {
     let mut outcome = Ok(());
     for object in list_if_defined(cluster, kind, &ListParams::default().labels(TEMPORARY_LABEL)).await? {
         if cluster.temporary.is_garbage(&object) && object.metadata.deletion_timestamp.is_none() {
-            outcome = outcome.and(delete(cluster, kind, &object).await);
+            let namespace = object.namespace().unwrap_or_default();
+            let api = Api::namespaced_with(cluster.client.clone(), &namespace, kind);
+            outcome = outcome.and(delete_object(&api, &object).await);
         }
     }
-    outcome
-}
-
-async fn delete(cluster: &Cluster, kind: &ApiResource, object: &DynamicObject) -> Result<()> {
-    let namespace = object.namespace().unwrap_or_default();
-    let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), &namespace, kind);
-    Ok(ignore_race(api.delete(&object.name_any(), &only(object)).await)?)
+    Ok(outcome?)
 }
 
 #[cfg(test)]

@@ -9,12 +9,11 @@ use castrum_backup::{Listing, now};
 use castrum_kube_api::backups::{
     BackupJob, BackupProblem, BackupStatus, DATA_KEY, ProblemKind, STATUS_CONFIG_MAP, SubjectStatus,
 };
-use castrum_kube_runtime::api::SYSTEM_NAMESPACE;
+use castrum_kube_api::records::recorded;
+use castrum_kube_runtime::api::{config_maps, read_config_map};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
 use castrum_model::names::Timestamp;
 use itertools::Itertools as _;
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -82,17 +81,17 @@ pub fn unfinished_restores(jobs: &[BackupJob]) -> Vec<BackupProblem> {
 impl Report {
     /// Reads the report of the previous leader. Waits until the API answers.
     pub async fn load(cluster: &Cluster) -> Self {
-        let data = loop {
-            if let Ok(Ok(data)) = timeout(REQUEST_TIMEOUT, cluster.config_map(STATUS_CONFIG_MAP)).await {
-                break data;
+        let record = loop {
+            let read = read_config_map(&cluster.client, STATUS_CONFIG_MAP);
+            if let Ok(Ok(record)) = timeout(REQUEST_TIMEOUT, read).await {
+                break record;
             }
             sleep(Duration::from_secs(2)).await;
         };
 
-        let text = |key: &str| data.get(key).cloned().unwrap_or_default();
-        let mut status: BackupStatus = serde_json::from_str(&text(DATA_KEY)).unwrap_or_default();
+        let mut status: BackupStatus = recorded(&record, DATA_KEY).unwrap_or_default();
         status.problems.retain(|old| old.kind != ProblemKind::RestoreUnfinished);
-        Self { status, memory: serde_json::from_str(&text(MEMORY_KEY)).unwrap_or_default(), published: None }
+        Self { status, memory: recorded(&record, MEMORY_KEY).unwrap_or_default(), published: None }
     }
 
     /// Returns whether the bucket has changed. Nothing that was known about the old one then applies.
@@ -213,7 +212,7 @@ impl Report {
         let data =
             json!({ DATA_KEY: serde_json::to_string(&status)?, MEMORY_KEY: serde_json::to_string(&memory)? });
         let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": STATUS_CONFIG_MAP }, "data": data });
-        let api = Api::<ConfigMap>::namespaced(cluster.client.clone(), SYSTEM_NAMESPACE);
+        let api = config_maps(&cluster.client);
         let params = PatchParams::apply("castrum-backup").force();
         timeout(REQUEST_TIMEOUT, api.patch(STATUS_CONFIG_MAP, &params, &Patch::Apply(object))).await??;
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use castrum_kube_runtime::files::unless_missing;
 use castrum_kube_runtime::server::accept_tls;
 use castrum_kube_runtime::tls::TlsFiles;
 use castrum_kube_runtime::wire::{self, ServerStream};
@@ -285,10 +286,7 @@ impl Args {
 
 /// Whether an image was pushed to a repository in this directory of the registry.
 fn has_manifest(directory: &Path) -> std::io::Result<bool> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
-        entries => entries?,
-    };
+    let Some(entries) = unless_missing(fs::read_dir(directory))? else { return Ok(false) };
     for entry in entries {
         let entry = entry?;
         let is_repository =

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, bail};
 use castrum_kube_api::pods::claim_names;
 use castrum_kube_api::scheduling;
-use castrum_kube_runtime::api::{ignore_race, is_deleted, only};
+use castrum_kube_runtime::api::{api_of, delete_object, is_deleted};
 use castrum_kube_runtime::controller::list;
 use castrum_kube_runtime::eviction::evict;
 use castrum_model::volumes::Resources;
@@ -53,9 +53,8 @@ pub async fn stop_pods(client: &Client, pods: &[&Pod], budgets: Budgets) -> Resu
         if budgets == Budgets::Respect {
             evict(client, pod).await.map_err(anyhow::Error::msg)?;
         } else {
-            let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
-            ignore_race(api.delete(&pod.name_any(), &only(pod)).await)
-                .with_context(|| format!("failed to delete the pod {}", full_name(pod)))?;
+            let deleted = delete_object(&api_of(client, pod), pod).await;
+            deleted.with_context(|| format!("failed to delete the pod {}", full_name(pod)))?;
         }
     }
     Ok(())

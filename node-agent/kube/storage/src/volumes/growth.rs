@@ -3,7 +3,7 @@
 use anyhow::Result;
 use castrum_kube_api::quantity::parse_bytes;
 use castrum_kube_api::volumes::Volume;
-use castrum_kube_runtime::api::{self, ignore_race};
+use castrum_kube_runtime::api::{api_of, ignore_race, merge_status};
 use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -45,8 +45,8 @@ impl Growth {
         let patch = Patch::Merge(json!({ "spec": capacity }));
         ignore_race(volumes.patch(&self.volume, &PatchParams::default(), &patch).await)?;
 
-        let claims = Api::namespaced(client.clone(), &self.claim.namespace().unwrap_or_default());
-        Ok(ignore_race(api::merge_status(&claims, &self.claim, &capacity).await)?)
+        let claims = api_of(client, &self.claim);
+        Ok(ignore_race(merge_status(&claims, &self.claim, &capacity).await)?)
     }
 }
 

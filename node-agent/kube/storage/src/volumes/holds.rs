@@ -9,7 +9,7 @@ use kube::{Api, Client};
 
 /// The held claims of each job. The cache cannot be listed in a cluster without the `BackupJob` resource.
 pub(super) fn watch(controller: &Controller, client: &Client) -> Cache<Vec<ClaimName>> {
-    controller.watch(Api::all(client.clone()), "", |job: &BackupJob| Some(job.status().held.clone()))
+    controller.watch_all(client, |job: &BackupJob| Some(job.status().held.clone()))
 }
 
 /// Reads the jobs from the API. There are none while backups are disabled, or until an upgrade has installed the

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 
 pub fn watch(controller: &Controller, client: &Client) -> Cache<VolumeMove> {
-    controller.watch(Api::all(client.clone()), "", |object: &VolumeMove| Some(object.clone()))
+    controller.watch_all(client, |object: &VolumeMove| Some(object.clone()))
 }
 
 /// Reads the moves from the API. A cache may be minutes behind.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use castrum_kube_api::keys::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY};
 use castrum_kube_api::volumes::{Volume, VolumeState};
-use castrum_kube_runtime::api::{self, MergePatch, ignore_race, node_selector, only};
+use castrum_kube_runtime::api::{self, MergePatch, delete_object, ignore_race, node_selector};
 use castrum_kube_runtime::controller::{Controller, find};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Api;
@@ -55,7 +55,7 @@ async fn execute(
     if action == Action::Delete {
         inventory.change(&volume.name, CopyState::Restored, CopyState::Deleted)?;
         inventory.change(&volume.name, CopyState::Active, CopyState::Deleted)?;
-        return Ok(ignore_race(api.delete(&volume.name, &only(&object)).await)?);
+        return Ok(delete_object(api, &object).await?);
     }
     let directory = match inventory.get(CopyState::Active, &volume.name) {
         Some(directory) => directory,

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use castrum_kube_runtime::files::unless_missing;
 use rustix::fs::OFlags;
 use serde::Deserialize;
 
@@ -172,10 +172,7 @@ fn container_cgroup(membership: &str, id: &str) -> Option<PathBuf> {
 }
 
 fn read_unless_gone(path: &Path) -> Result<Option<String>> {
-    match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        text => text.map(Some).with_context(|| format!("failed to read {}", path.display())),
-    }
+    unless_missing(fs::read_to_string(path)).with_context(|| format!("failed to read {}", path.display()))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use castrum_kube_api::keys::{
     STORAGE_NODE_LABEL, VOLUME_LABEL_PREFIX,
 };
 use castrum_kube_api::volumes::{NAME_PREFIX, PROVISIONER, Volume};
-use castrum_kube_runtime::api::{self, MergePatch, NODE_LABEL, ignore_race, is_cordoned};
+use castrum_kube_runtime::api::{self, MergePatch, NODE_LABEL, api_of, ignore_race, is_cordoned};
 use castrum_kube_runtime::controller::Controller;
 use castrum_kube_runtime::events::Warnings;
 use castrum_kube_runtime::eviction::is_cordoned_for_move;
@@ -193,11 +193,7 @@ async fn execute(client: &Client, events: &Warnings, claim: &PersistentVolumeCla
             warn("the selected node is gone or cordoned, or its group is not `schedulable`".to_owned()).await;
             let mut patch = MergePatch::annotation(SELECTED_NODE_ANNOTATION, None);
             patch.metadata.resource_version = claim.resource_version();
-            let claims = Api::<PersistentVolumeClaim>::namespaced(
-                client.clone(),
-                &claim.namespace().unwrap_or_default(),
-            );
-            if let Err(error) = ignore_race(patch.send(&claims, &claim.name_any()).await) {
+            if let Err(error) = ignore_race(patch.send(&api_of(client, claim), &claim.name_any()).await) {
                 warn(describe(&error.into())).await;
             }
         }
@@ -215,11 +211,10 @@ pub async fn run() -> Result<()> {
     let volumes = controller.watch(Api::all(client.clone()), NODE_LABEL, Volume::from_object);
     let moves = move_objects::watch(&controller, &client);
     let held = holds::watch(&controller, &client);
-    let claims = controller.watch(Api::all(client.clone()), "", pending_claim);
-    let growths = controller.watch(Api::all(client.clone()), "", Growth::of);
-    let classes = controller.watch(Api::all(client.clone()), "", |class: &StorageClass| {
-        (class.provisioner == PROVISIONER).then(|| class.clone())
-    });
+    let claims = controller.watch_all(&client, pending_claim);
+    let growths = controller.watch_all(&client, Growth::of);
+    let classes = controller
+        .watch_all(&client, |class: &StorageClass| (class.provisioner == PROVISIONER).then(|| class.clone()));
 
     let reconcile = async || {
         let nodes = nodes.list()?;

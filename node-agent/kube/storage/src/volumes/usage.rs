@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use castrum_kube_runtime::status::{describe, replace_file};
+use castrum_kube_runtime::files::replace_file;
+use castrum_kube_runtime::status::describe;
 use tokio::time::{sleep, timeout};
 
 use super::disks::{self, CopyState, Inventory};

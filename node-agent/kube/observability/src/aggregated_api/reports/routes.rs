@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use castrum_kube_api::ingress::{PROBLEMS_NAME, problem_key, recorded_problem};
+use castrum_kube_runtime::api::read_config_map;
 use castrum_kube_runtime::public_agents::Settings;
 use http::StatusCode;
 use itertools::Itertools as _;
@@ -121,7 +122,7 @@ pub async fn reports(sources: &Sources, namespace: Option<&str>) -> Result<Vec<R
     let (served, mut requests) =
         tokio::join!(certificates::served(hosts, &nodes), count_requests(&sources.prometheus, &routes));
     let served = served?;
-    let problems = sources.record(PROBLEMS_NAME).await?;
+    let problems = read_config_map(&sources.client, PROBLEMS_NAME).await?;
 
     let with_certificate = |host: String| HostCertificate { served: served.get(&host).cloned(), host };
     let report = |route: Route| {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use castrum_kube_api::backups::{BackupStatus, DATA_KEY, ProblemKind, STATUS_CONFIG_MAP};
-use castrum_kube_runtime::api::NODE_LABEL;
+use castrum_kube_api::records::recorded;
+use castrum_kube_runtime::api::{NODE_LABEL, read_config_map};
 use castrum_kube_runtime::controller::list;
 use castrum_model::backup::BackupSubject;
 use castrum_model::names::Timestamp;
@@ -36,9 +37,8 @@ pub struct VolumeReport {
 pub async fn reports(sources: &Sources, namespace: Option<&str>) -> Result<Vec<VolumeReport>> {
     let volumes = list(Api::<PersistentVolume>::all(sources.client.clone())).await?;
     let used = used_bytes(&sources.prometheus).await;
-    let record = sources.record(STATUS_CONFIG_MAP).await?.data.unwrap_or_default();
-    let backups: BackupStatus =
-        record.get(DATA_KEY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+    let record = read_config_map(&sources.client, STATUS_CONFIG_MAP).await?;
+    let backups: BackupStatus = recorded(&record, DATA_KEY).unwrap_or_default();
 
     let reports = volumes.iter().filter_map(|volume| report(volume, &used, &backups));
     Ok(reports.filter(|report| namespace.is_none_or(|name| name == report.metadata.namespace)).collect())

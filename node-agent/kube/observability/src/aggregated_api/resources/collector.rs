@@ -11,7 +11,7 @@ use castrum_kube_runtime::controller::{Cache, Controller};
 use castrum_kube_runtime::status::describe;
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::samples::{self, NodeSeries, Usage};
@@ -97,8 +97,8 @@ impl Collector {
     pub fn start(client: &Client, kubelets: reqwest::Client) -> Arc<Self> {
         let controller = Controller::default();
         let collector = Arc::new(Self {
-            nodes: controller.watch(Api::all(client.clone()), "", summarize_node),
-            pods: controller.watch(Api::all(client.clone()), "", summarize_pod),
+            nodes: controller.watch_all(client, summarize_node),
+            pods: controller.watch_all(client, summarize_pod),
             reports: Mutex::default(),
         });
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::keys::{SELECTED_NODE_ANNOTATION, STORAGE_NODE_LABEL};
-use castrum_kube_runtime::api::{ignore_race, is_cordoned, is_node_ready, only};
+use castrum_kube_runtime::api::{delete_object, is_cordoned, is_node_ready};
 use castrum_kube_runtime::controller::list;
 use castrum_model::backup::Backup;
 use castrum_model::names::NodeName;
@@ -115,14 +115,12 @@ pub async fn create(cluster: &Cluster, node: &str, size: u64, timeout: Duration)
 pub async fn clean_up(cluster: &Cluster) -> Result<()> {
     let pods = Api::<Pod>::namespaced(cluster.client.clone(), VERIFY_NAMESPACE);
     for pod in &list(pods.clone()).await? {
-        ignore_race(pods.delete(&pod.name_any(), &only(pod)).await)
-            .context("failed to delete a check's pod")?;
+        delete_object(&pods, pod).await.context("failed to delete a check's pod")?;
     }
 
     let claims = Api::<PersistentVolumeClaim>::namespaced(cluster.client.clone(), VERIFY_NAMESPACE);
     for claim in &list(claims.clone()).await? {
-        ignore_race(claims.delete(&claim.name_any(), &only(claim)).await)
-            .context("failed to delete a scratch claim")?;
+        delete_object(&claims, claim).await.context("failed to delete a scratch claim")?;
     }
 
     super::pull_secrets::delete_copies(&cluster.client).await

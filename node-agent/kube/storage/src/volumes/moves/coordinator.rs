@@ -11,7 +11,7 @@ use castrum_kube_api::pods::{is_live, is_ready, node_name};
 use castrum_kube_api::scheduling::blocking_budget;
 use castrum_kube_api::volumes::Volume;
 use castrum_kube_runtime::api::{
-    MergePatch, NODE_LABEL, find_node, ignore_race, is_deleted, is_node_ready, only,
+    MergePatch, NODE_LABEL, delete_object, find_node, ignore_race, is_deleted, is_node_ready,
 };
 use castrum_kube_runtime::controller::{Controller, find, list};
 use castrum_kube_runtime::status::describe;
@@ -45,7 +45,7 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
     }
     if stage.has_ended() {
         if age > RETENTION_SECONDS {
-            ignore_race(api.delete(&cached.name_any(), &only(cached)).await)?;
+            delete_object(&api, cached).await?;
         }
         return Ok(());
     }
