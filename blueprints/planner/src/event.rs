@@ -26,6 +26,10 @@ pub struct Event {
 }
 
 /// The kinds of events.
+#[serde_with::apply(
+    StepId => #[serde(serialize_with = "with_text")] #[schemars(with = "WithText<'static, StepId>")],
+    StepReason => #[serde(serialize_with = "with_text")] #[schemars(with = "WithText<'static, StepReason>")],
+)]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum EventKind {
@@ -40,50 +44,22 @@ pub enum EventKind {
     /// The cluster was observed. Counts the existing resources, reachable nodes and failed observations.
     Refreshed { resources: usize, reachable: usize, unobserved: usize },
     /// A step has started. The event is written before the step takes effect.
-    StepStarted {
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepId>")]
-        id: StepId,
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepReason>")]
-        reason: StepReason,
-    },
+    StepStarted { id: StepId, reason: StepReason },
     /// A long step has transferred `done` of `total` bytes.
-    StepProgress {
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepId>")]
-        id: StepId,
-        done: u64,
-        total: u64,
-    },
+    StepProgress { id: StepId, done: u64, total: u64 },
     /// A provider has reported what it is doing for a step.
     StepActivity {
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         message: String,
         /// Whether the message differs from an earlier one only in its numbers, such as a byte count.
         is_update: bool,
     },
     /// The machine of a step has reached a stage of its boot.
-    BootStage {
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepId>")]
-        id: StepId,
-        stage: BootStage,
-        message: String,
-    },
+    BootStage { id: StepId, stage: BootStage, message: String },
     /// A step has succeeded.
-    StepDone {
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepId>")]
-        id: StepId,
-        outcome: String,
-    },
+    StepDone { id: StepId, outcome: String },
     /// A step has failed.
     StepFailed {
-        #[serde(serialize_with = "with_text")]
-        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         message: String,
         /// Details of the failure, such as a release's pod events and log lines, with secrets removed.

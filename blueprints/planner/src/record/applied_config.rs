@@ -94,6 +94,7 @@ pub type IrreversibleChanges = BTreeMap<ComponentName, BTreeSet<IrreversibleChan
 /// The configuration of a component. Long texts are stored as digests. Settings and versions are stored in
 /// full, so that users can compare them.
 #[serde_with::skip_serializing_none]
+#[serde_with::apply(BTreeMap => #[serde(default, skip_serializing_if = "BTreeMap::is_empty")])]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppliedConfig {
@@ -101,7 +102,6 @@ pub struct AppliedConfig {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub quorum: bool,
     /// The version of each package that the stack lists by name.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<String, String>,
     pub bundle: Option<Digest>,
     /// The content of the file that selects an emulated version.
@@ -111,21 +111,17 @@ pub struct AppliedConfig {
     pub credentials: Option<Digest>,
     pub os_update: Option<u32>,
     /// The owner and mode of each data directory, by path.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub directories: BTreeMap<String, String>,
     /// The settings, including defaults.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
     /// The values outside the component that its templates read. The keys are `components.NAME.enabled`,
     /// `components.NAME.settings.SETTING`, `backup.FIELD` and `groups.NAME.FIELD`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, Value>,
     /// The digest of the templates of the live config files.
     pub live_config: Option<Digest>,
     /// The digest of the kernel modules and parameters.
     pub kernel: Option<Digest>,
     /// The digest of each config file template with its partials, by path in the config tree.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, Digest>,
     /// The digest of the systemd unit template.
     pub unit: Option<Digest>,
@@ -143,11 +139,8 @@ impl AppliedConfig {
 impl ClusterRecord {
     /// Whether some node may not have finished the last OS update.
     pub fn is_updating_os(&self) -> bool {
-        self.state
-            .applied_components()
-            .values()
-            .flatten()
-            .any(|config| config.os_update < self.pins.os_update)
+        let mut applied = self.state.applied_components().values().flatten();
+        applied.any(|config| config.os_update < self.pins.os_update)
     }
 }
 
@@ -158,32 +151,27 @@ pub fn component_configs(
     groups: &BTreeMap<GroupName, Group>,
     pins: &Pins,
 ) -> BTreeMap<ComponentName, AppliedConfig> {
-    let components = stack.components.iter();
-    components
-        .map(|(name, component)| {
-            (name.clone(), component_config(stack, name, component, stack_config, groups, pins))
-        })
-        .collect()
+    let config_of = |name| component_config(stack, name, stack_config, groups, pins);
+    stack.components.keys().map(|name| (name.clone(), config_of(name))).collect()
 }
 
 fn component_config(
     stack: &Stack,
     name: &ComponentName,
-    component: &Component,
     stack_config: &StackConfig,
     groups: &BTreeMap<GroupName, Group>,
     pins: &Pins,
 ) -> AppliedConfig {
+    let component = &stack.components[name];
     let digest = |path: &String| Digest::of(stack.template_text(path).as_bytes());
     let digests = |files: &BTreeMap<String, String>| -> BTreeMap<String, Digest> {
         files.iter().map(|(path, template)| (path.clone(), digest(template))).collect()
     };
 
     let kernel_setup = component.kernel_setup();
-    let availability = component
-        .availability
-        .as_ref()
-        .map(|scripts| (scripts.scripts().map(digest).collect::<Vec<_>>(), &scripts.uncordon_after));
+    let scripts = component.availability.as_ref();
+    let availability =
+        scripts.map(|scripts| (scripts.scripts().map(digest).collect::<Vec<_>>(), &scripts.uncordon_after));
     let without_description =
         |check: &CheckTemplate| CheckTemplate { description: String::new(), ..check.clone() };
     let checks: Vec<_> = component.checks.iter().map(without_description).collect();
@@ -318,9 +306,6 @@ pub(crate) fn irreversibly_upgraded_bundles(
     };
     let applied = record.state.applied_components().get(name).into_iter().flatten();
     // A node may return to emulating, because the same program then reads the data.
-    applied
-        .filter(|applied| applied.emulation.is_none())
-        .filter(is_irreversible)
-        .filter_map(|applied| applied.bundle.clone())
-        .collect()
+    let unemulated = applied.filter(|applied| applied.emulation.is_none());
+    unemulated.filter(is_irreversible).filter_map(|applied| applied.bundle.clone()).collect()
 }

@@ -9,10 +9,9 @@ use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{GroupName, NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, InventoryHost, ListedHost};
 
+use super::ClusterRecord;
 use super::moves::{highest_ordinal_elsewhere, ordinal_offset};
-use super::{ClusterRecord, LockedSite};
-
-type PinnedSites = BTreeMap<SiteName, LockedSite>;
+use super::sites::PinnedSites;
 
 /// The ordinals of a group's nodes (2 for `agents-2`), each with its listed host if it has one.
 pub(crate) fn node_ordinals<'a>(

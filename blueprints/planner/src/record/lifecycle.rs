@@ -18,29 +18,16 @@ use serde::{Deserialize, Serialize};
 /// `previous_role` is the role that the machine joined with, if the blueprint now declares another one. The node keeps that role
 /// for as long as the machine exists. `decommissioned_at` is when a run started to decommission the node. That run may
 /// have cordoned the node, so the node must be uncordoned if it stays after all.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "phase", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum NodeLifecycle {
     /// The machine is marked for replacement and waits for its turn.
-    ReplacementPending {
-        requested: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        previous_role: Option<Role>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        decommissioned_at: Option<Timestamp>,
-    },
+    ReplacementPending { requested: bool, previous_role: Option<Role>, decommissioned_at: Option<Timestamp> },
     /// The replacement has begun: the node may be cordoned or drained, or its machine deleted.
-    Replacing {
-        requested: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        previous_role: Option<Role>,
-    },
+    Replacing { requested: bool, previous_role: Option<Role> },
     /// The node moves to another site and changes its role. The planner detects the move itself from the observed machines.
-    Moving {
-        previous_role: Role,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        decommissioned_at: Option<Timestamp>,
-    },
+    Moving { previous_role: Role, decommissioned_at: Option<Timestamp> },
     /// The machine was undeclared when a run started, or its replacement was cancelled after it had begun. `since` is
     /// when that happened. A machine that was created later is not affected.
     Decommissioning { since: Timestamp },

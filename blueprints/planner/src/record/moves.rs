@@ -3,29 +3,19 @@
 //! The new nodes continue the numbering of the old ones, so both sets can run at once. The planner then adds the new nodes and
 //! removes the old ones, as it does for a renamed group.
 
-use std::collections::BTreeMap;
-
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{GroupName, Role, SiteName};
 
-use super::sites::MovedGroup;
+use super::sites::{MovedGroup, PinnedSites};
 use super::{ClusterRecord, LockedSite, Pins, highest_ordinal};
 
 /// The number that precedes the first ordinal of `group` in `site`.
-pub(crate) fn ordinal_offset(
-    pinned: &BTreeMap<SiteName, LockedSite>,
-    site: &SiteName,
-    group: &GroupName,
-) -> u32 {
+pub(crate) fn ordinal_offset(pinned: &PinnedSites, site: &SiteName, group: &GroupName) -> u32 {
     pinned.get(site).and_then(|site| site.moved_groups.get(group)).map_or(0, |moved| moved.offset)
 }
 
 /// The highest ordinal that `group` has left behind in a site other than `site`, or 0.
-pub(super) fn highest_ordinal_elsewhere(
-    pinned: &BTreeMap<SiteName, LockedSite>,
-    site: &SiteName,
-    group: &GroupName,
-) -> u32 {
+pub(super) fn highest_ordinal_elsewhere(pinned: &PinnedSites, site: &SiteName, group: &GroupName) -> u32 {
     let others = pinned.iter().filter(|(name, _)| *name != site);
     let left = others.filter_map(|(_, other)| other.moved_groups.get(group));
     left.map(|moved| moved.offset + moved.count).max().unwrap_or(0)
@@ -57,11 +47,8 @@ impl ClusterRecord {
                 settings: declared.settings.clone(),
                 ..LockedSite::default()
             });
-            new_site.moved_groups.entry(name.clone()).or_insert(MovedGroup {
-                role: group.role,
-                offset,
-                count: 0,
-            });
+            let arrived = MovedGroup { role: group.role, offset, count: 0 };
+            new_site.moved_groups.entry(name.clone()).or_insert(arrived);
         }
         has_moves
     }

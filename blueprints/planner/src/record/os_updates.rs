@@ -23,10 +23,6 @@ pub struct OsUpdateLog {
 }
 
 impl OsUpdateLog {
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// The sum of the updates of `node` alone, and of the `shared` ones of all nodes. `None` before the first.
     pub(crate) fn number_of(&self, node: &NodeName, shared: Option<u32>) -> Option<u32> {
         self.counts.get(node).copied().into_iter().chain(shared).reduce(u32::saturating_add)

@@ -10,6 +10,7 @@ use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, SiteNa
 use castrum_model::os::{Architecture, RELEASE, unrecorded_release};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_with::{DeserializeFromStr, SerializeDisplay};
 
 use super::components::LockedComponent;
 use super::{LockedSite, SoftwarePins};
@@ -19,6 +20,7 @@ use super::{LockedSite, SoftwarePins};
 /// A value is pinned by the first `apply` that needs it. After that, versions change through `upgrade` and `rollback`, or when
 /// the stack declares another source.
 #[serde_with::skip_serializing_none]
+#[serde_with::apply(BTreeMap => #[serde(default, skip_serializing_if = "BTreeMap::is_empty")])]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pins {
@@ -36,32 +38,24 @@ pub struct Pins {
     #[serde(default)]
     pub architecture: Architecture,
     /// Digests of the values with which the last `apply` overrode the defaults of variables. A command that omits one is refused.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, Digest>,
     pub stack: Option<LockedStack>,
     pub agent: Option<Blob>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub agent_variants: BTreeMap<Architecture, Blob>,
     /// The sites in use. A site that is removed from the blueprint stays here until it is empty.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sites: BTreeMap<SiteName, LockedSite>,
     /// The machine images of the sites whose provider has images, one for each OS release.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<ImageKey, LockedImage>,
     /// The images before the last image upgrade, for `rollback --images`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previous_images: BTreeMap<ImageKey, LockedImage>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub components: BTreeMap<ComponentName, LockedComponent>,
     /// The components that the last upgrade changed, as they were before it, for `rollback`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previous_components: BTreeMap<ComponentName, LockedComponent>,
     /// The stack's version before the last upgrade, if that upgrade changed it.
     pub previous_version: Option<String>,
     /// The number of the last OS update; `None` before the first.
     pub os_update: Option<u32>,
     /// A keyed fingerprint of each secret that the blueprint gives to a component, by reference.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Digest>,
     #[serde(default, skip_serializing_if = "SoftwarePins::is_empty")]
     pub software: SoftwarePins,
@@ -147,10 +141,9 @@ impl Pins {
     /// The node agent and the components of another `architecture`, as if they were the only ones.
     #[must_use]
     pub fn variants(&self, architecture: Architecture) -> Self {
-        let components = self
-            .components
-            .iter()
-            .filter_map(|(name, locked)| Some((name.clone(), locked.variants.get(&architecture)?.clone())));
+        let variant = |locked: &LockedComponent| locked.variants.get(&architecture).cloned();
+        let components =
+            self.components.iter().filter_map(|(name, locked)| Some((name.clone(), variant(locked)?)));
         Self {
             architecture,
             stack: self.stack.clone(),
@@ -220,8 +213,7 @@ pub struct LockedStack {
 }
 
 /// Identifies a pinned image. Written as `SITE/RELEASE`, followed by `/ARCHITECTURE` unless that is the default.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, SerializeDisplay, DeserializeFromStr)]
 pub struct ImageKey {
     pub site: SiteName,
     pub release: String,
@@ -264,20 +256,6 @@ impl FromStr for ImageKey {
             release.split_once('/').and_then(|(release, name)| Some((release, Architecture::named(name)?)));
         let (release, architecture) = split.unwrap_or((release, Architecture::default()));
         Ok(Self { site: site.parse()?, release: release.to_owned(), architecture })
-    }
-}
-
-impl TryFrom<String> for ImageKey {
-    type Error = <Self as FromStr>::Err;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
-
-impl From<ImageKey> for String {
-    fn from(key: ImageKey) -> Self {
-        key.to_string()
     }
 }
 

@@ -86,10 +86,6 @@ pub enum LeavingNode {
 }
 
 impl ScalingLog {
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     pub fn is_joining(&self, node: &NodeName) -> bool {
         self.joining.contains(node)
     }
@@ -192,9 +188,8 @@ impl ScalingLog {
             self.joining.remove(node);
             let Some(group) = self.group_of(node) else { continue };
             group.failure.take_if(|failure| !failure.pauses_at(now));
-            group
-                .zone_failures
-                .retain(|zone, failure| Some(zone.as_str()) != zone_of(node) || failure.pauses_at(now));
+            let is_other_zone = |zone: &str| Some(zone) != zone_of(node);
+            group.zone_failures.retain(|zone, failure| is_other_zone(zone) || failure.pauses_at(now));
         }
     }
 
@@ -282,10 +277,8 @@ impl ClusterRecord {
         let earlier = self.state.scaling();
         let groups = blueprint.groups.iter().filter_map(|(name, group)| {
             let nodes = self.scaled_nodes(name, group)?;
-            Some((
-                name.clone(),
-                ScaledGroup { nodes, ..earlier.groups.get(name).cloned().unwrap_or_default() },
-            ))
+            let recorded = earlier.groups.get(name).cloned().unwrap_or_default();
+            Some((name.clone(), ScaledGroup { nodes, ..recorded }))
         });
         let mut log = ScalingLog { groups: groups.collect(), ..ScalingLog::default() };
 

@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use castrum_config::blueprint::Site;
-use castrum_model::names::{GroupName, NodeName, Role};
+use castrum_model::names::{GroupName, NodeName, Role, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub(super) type PinnedSites = BTreeMap<SiteName, LockedSite>;
+
 /// A site in use.
 #[serde_with::skip_serializing_none]
+#[serde_with::apply(BTreeMap => #[serde(default, skip_serializing_if = "BTreeMap::is_empty")])]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedSite {
@@ -19,18 +22,14 @@ pub struct LockedSite {
     /// The identity that the provider reported before anything was created, such as an account and a region.
     pub identity: Option<String>,
     /// The provider settings of the site. They never contain credentials.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
     /// The bastion, through which the nodes are still reached after the site has left the blueprint.
     pub bastion: Option<ExistingMachine>,
     /// The site's listed hosts by node name, until they are released.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<NodeName, ListedHost>,
     /// The node address that each SSH host was installed with, unless its entry has a `privateAddress`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_addresses: BTreeMap<NodeName, IpAddr>,
     /// The groups that have moved into the site, and those that are moving out of it.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub moved_groups: BTreeMap<GroupName, MovedGroup>,
 }
 

@@ -19,49 +19,35 @@ use crate::diff::Fields;
 /// The facts about a cluster that cannot be observed: members, operations in progress and the applied configuration.
 ///
 /// The fields are private and change only through [`ClusterState::apply`], so a preview and a run make the same transitions.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterState {
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     installing: bool,
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     masters: BTreeSet<NodeName>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     members: MemberLists,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     restores: BTreeMap<ComponentName, PendingRestore>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     rebuild: Option<PendingRebuild>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     backup_epoch: Option<u64>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_api_open: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
     wireguard: Option<PeerList>,
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     abandoned_sites: BTreeSet<SiteName>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cordons: BTreeMap<NodeName, PinnedAvailability>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     lifecycles: BTreeMap<NodeName, NodeLifecycle>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     previous_disks: BTreeMap<NodeName, Vec<Disk>>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     applied_components: AppliedConfigs,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     applied_machines: MachineConfigs,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     applied_infrastructure: BTreeMap<String, Fields>,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     backed_up_changes: IrreversibleChanges,
-    #[serde(skip_serializing_if = "Option::is_none")]
     last_apply: Option<Box<LastApply>>,
-    #[serde(skip_serializing_if = "RepairLog::is_empty")]
     repairs: Box<RepairLog>,
-    #[serde(skip_serializing_if = "ScalingLog::is_empty")]
     scaling: Box<ScalingLog>,
-    #[serde(skip_serializing_if = "OsUpdateLog::is_empty")]
     os_updates: Box<OsUpdateLog>,
+}
+
+/// The state file omits such a field, so a new field does not change the bytes of an existing state.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// A restore in progress. Recording the snapshot gives every master the same one, even after an interruption.
@@ -86,28 +72,17 @@ pub enum StateChange {
     /// Records the masters that the blueprint declares.
     SetMasters(BTreeSet<NodeName>),
     /// Records the members of a component, unless another run has changed them since `members` was derived from them.
-    SetMembers {
-        component: ComponentName,
-        members: MemberList,
-    },
+    SetMembers { component: ComponentName, members: MemberList },
     /// Prepares a new bootstrap after all masters were lost: clears all member lists.
     ClearMembers,
     /// Begins a restore, and drops the `lost` members, whose machines are gone. All remaining members count as initial members
     /// of the restored component.
-    BeginRestore {
-        component: ComponentName,
-        restore: PendingRestore,
-        lost: BTreeSet<NodeName>,
-    },
+    BeginRestore { component: ComponentName, restore: PendingRestore, lost: BTreeSet<NodeName> },
     /// Forgets the restore with this `id`, which has finished or was abandoned.
-    EndRestore {
-        component: ComponentName,
-        id: String,
-    },
+    EndRestore { component: ComponentName, id: String },
     /// Begins to rebuild the cluster from its backups. Machines of the lost cluster may remain in the `abandoned` sites.
-    BeginRebuild {
-        abandoned: BTreeSet<SiteName>,
-    },
+    BeginRebuild { abandoned: BTreeSet<SiteName> },
+    /// Records that all data of the rebuilt cluster is back.
     EndRebuild,
     /// Records the epoch of a restored cluster, unless the current one is higher.
     RaiseBackupEpoch(u64),
@@ -117,47 +92,29 @@ pub enum StateChange {
     /// taken effect.
     SetPeers(PeerList),
     /// Records that the operator wants a node cordoned or drained.
-    Cordon {
-        node: NodeName,
-        cordon: PinnedAvailability,
-    },
+    Cordon { node: NodeName, cordon: PinnedAvailability },
     /// Forgets the operator's cordon or drain of a node.
     Uncordon(NodeName),
     /// Marks a node's machine for replacement. If the operator `requested` it, this also lifts a cordon, which was meant for the
     /// old machine.
-    MarkForReplacement {
-        node: NodeName,
-        requested: bool,
-    },
+    MarkForReplacement { node: NodeName, requested: bool },
     /// Records that a marked node is about to be cordoned or deleted. An unmarked node is not affected.
     BeginReplacement(NodeName),
     /// Keeps a node's machine after all. If the replacement has begun, a later run uncordons the node.
-    CancelReplacement {
-        node: NodeName,
-        at: Timestamp,
-    },
+    CancelReplacement { node: NodeName, at: Timestamp },
     /// Returns a node to normal service, after its machine was replaced or it was uncordoned.
     ClearLifecycle(NodeName),
     /// Records that a run is about to decommission an undeclared machine.
-    Decommission {
-        node: NodeName,
-        at: Timestamp,
-    },
+    Decommission { node: NodeName, at: Timestamp },
     /// Records or clears the role that a node keeps until it has a new machine.
-    SetPreviousRole {
-        node: NodeName,
-        role: Option<Role>,
-    },
+    SetPreviousRole { node: NodeName, role: Option<Role> },
     /// Records the data disks that nodes keep until they have new machines.
     SetPreviousDisks(BTreeMap<NodeName, Vec<Disk>>),
     /// Forgets the cordon and the decommissioning of a node that is neither declared nor has a machine.
     ForgetNode(NodeName),
     /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`],
     /// except for the `undeployed` components, which no node runs.
-    BeginRollout {
-        components: BTreeMap<ComponentName, AppliedConfig>,
-        undeployed: BTreeSet<ComponentName>,
-    },
+    BeginRollout { components: BTreeMap<ComponentName, AppliedConfig>, undeployed: BTreeSet<ComponentName> },
     /// Records the specification of the machines of each group.
     SetAppliedMachines(MachineConfigs),
     /// Records the values that later plans show as the old ones.
@@ -165,14 +122,14 @@ pub enum StateChange {
     /// Records that a backup was taken before these irreversible changes.
     RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
-    EndRollout {
-        components: BTreeMap<ComponentName, AppliedConfig>,
-        machines: MachineConfigs,
-    },
+    EndRollout { components: BTreeMap<ComponentName, AppliedConfig>, machines: MachineConfigs },
     /// Records the start or the progress of a person's change.
     SetLastApply(LastApply),
+    /// Records the timers and the budget of unattended repairs.
     SetRepairs(RepairLog),
+    /// Records the nodes and the timers of the autoscaler.
     SetScaling(ScalingLog),
+    /// Records the progress of the OS updates in the maintenance window.
     SetOsUpdates(OsUpdateLog),
     /// Forgets everything, after the cluster was destroyed.
     Reset,

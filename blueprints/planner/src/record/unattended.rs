@@ -60,10 +60,6 @@ pub enum RepairStep {
 }
 
 impl RepairLog {
-    pub fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// Makes `down` the only nodes with a timer. A timer restarts with a new machine, and after a heartbeat that no pass saw.
     pub fn observe(&mut self, down: impl IntoIterator<Item = DownNode>, now: Timestamp) {
         let mut earlier = std::mem::take(&mut self.outages);

@@ -2,7 +2,7 @@
 
 use castrum_model::names::NodeName;
 use castrum_model::wire::StateCopy;
-use castrum_planner::record::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, RepairLog, ScalingLog, StateChange};
 
 use super::{FIRST_RELEASE, Sample, entries, parse_whole};
 
@@ -69,8 +69,8 @@ fn state_keeps_cordons_scaling_and_repairs() {
     for sample in Sample::each("unattended") {
         let record: ClusterRecord = parse_whole(&sample.json(STATE));
         assert!(record.state.cordons().contains_key(&node("storage-1")));
-        assert!(!record.state.scaling().is_empty());
-        assert!(!record.state.repairs().is_empty());
+        assert_ne!(*record.state.scaling(), ScalingLog::default());
+        assert_ne!(*record.state.repairs(), RepairLog::default());
     }
 }
 
