@@ -55,7 +55,7 @@ enum Role {
     #[command(subcommand)]
     Logs(logs::Command),
     /// Export the metrics that the default alerts need
-    Metrics(metrics::Args),
+    Metrics(tls::TlsFiles),
     /// Maintain the routes and rules of the pod network on this node
     Network(pod_network::Args),
     /// Enforce the network policies of the pods on this node
@@ -113,7 +113,7 @@ async fn run(role: Role) -> Result<()> {
         Role::LoadBalancerPorts(args) => load_balancer::forwarding::run(args).await,
         Role::LocalVolumes(args) => volumes::node::run(args).await,
         Role::Logs(command) => logs::run(command).await,
-        Role::Metrics(args) => metrics::run(args).await,
+        Role::Metrics(tls) => metrics::run(&tls).await,
         Role::Network(args) => pod_network::run(args).await,
         Role::NetworkPolicy(args) => policy::node::run(args).await,
         Role::NodeMetadata(args) => nodes::run(args).await,

@@ -1,7 +1,5 @@
 //! Recognizes a pull that a registry has refused for lack of a valid login.
 
-use std::fmt;
-
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use crate::pods::container_statuses;
@@ -16,7 +14,11 @@ const REFUSALS: [&str; 5] = [
 ];
 
 /// Displays as a sentence that names the setting with the registry's login.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, derive_more::Display)]
+#[display(
+    "{registry} refused the pull: check the image's name, and set the login of that registry or its mirror in \
+     `stack.settings.containerd.registryCredentials`"
+)]
 pub struct RefusedPull {
     /// The host, with its port if the image's name has one.
     registry: String,
@@ -26,17 +28,6 @@ impl RefusedPull {
     pub fn of(pod: &Pod) -> Option<Self> {
         let container = container_statuses(pod).find(|container| is_refused(container))?;
         Some(Self { registry: registry_of(&container.image)?.to_owned() })
-    }
-}
-
-impl fmt::Display for RefusedPull {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} refused the pull: check the image's name, and set the login of that registry or its mirror in \
-             `stack.settings.containerd.registryCredentials`",
-            self.registry
-        )
     }
 }
 

@@ -125,12 +125,8 @@ impl Middleware {
     /// For one that no object declares, such as a filter of an `HTTPRoute`.
     pub fn unnamed(namespace: &str, spec: &Value) -> Self {
         let name = format!("filter-{:016x}", hash(spec.to_string()));
-        Self {
-            object: traefik_objects::middleware(namespace, &name, spec),
-            secret: None,
-            is_guard: false,
-            growth: Growth::of(spec),
-        }
+        let object = traefik_objects::item("Middleware", namespace, &name, spec);
+        Self { object, secret: None, is_guard: false, growth: Growth::of(spec) }
     }
 }
 
@@ -260,7 +256,7 @@ impl<'a> Middlewares<'a> {
         let unique_name = format!("{name}-{:016x}", hash(name));
         let spec = json!({ kind: fields });
         let translated = Middleware {
-            object: traefik_objects::middleware(namespace, &unique_name, &spec),
+            object: traefik_objects::item("Middleware", namespace, &unique_name, &spec),
             growth: Growth::of(&spec),
             secret,
             is_guard: matches!(kind.as_str(), "basicAuth" | "forwardAuth" | "ipAllowList" | "ipWhiteList"),

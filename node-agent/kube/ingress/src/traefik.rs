@@ -11,7 +11,7 @@ use crate::backends::ServiceRef;
 use crate::certificates::Certificate;
 use crate::collections::{Collections, Item};
 use crate::route::{Route, RouteKey};
-use crate::traefik_objects::{item, object, resource};
+use crate::traefik_objects::{item, resource};
 
 /// Traefik serves nothing until it has also listed these kinds.
 const UNUSED_KINDS: [&str; 8] = [
@@ -61,7 +61,7 @@ impl Configuration {
             let routers: Vec<_> = routes.into_iter().unique_by(|route| route.rule()).map(to_router).collect();
             let spec = json!({ "entryPoints": [entry_point], "routes": routers });
             let name = format!("{name}-{entry_point}");
-            self.ingress_routes.push(item(&object(&resource("IngressRoute"), namespace, &name, &spec)));
+            self.ingress_routes.push(item("IngressRoute", namespace, &name, &spec));
         }
     }
 
@@ -73,7 +73,7 @@ impl Configuration {
         self.secrets.push(secret.clone());
 
         let spec = json!({ "routes": [], "tls": tls });
-        self.ingress_routes.push(item(&object(&resource("IngressRoute"), namespace, &name, &spec)));
+        self.ingress_routes.push(item("IngressRoute", namespace, &name, &spec));
     }
 
     pub fn publish(self, collections: &Collections) {

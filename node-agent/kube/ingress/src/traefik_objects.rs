@@ -12,14 +12,7 @@ pub fn resource(kind: &str) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, VERSION, kind))
 }
 
-pub fn object(resource: &ApiResource, namespace: &str, name: &str, spec: &Value) -> DynamicObject {
-    DynamicObject::new(name, resource).within(namespace).data(json!({ "spec": spec }))
-}
-
-pub fn item(object: &DynamicObject) -> Item {
-    Item::new(object).expect("a JSON value can be serialized")
-}
-
-pub fn middleware(namespace: &str, name: &str, spec: &Value) -> Item {
-    item(&object(&resource("Middleware"), namespace, name, spec))
+pub fn item(kind: &str, namespace: &str, name: &str, spec: &Value) -> Item {
+    let object = DynamicObject::new(name, &resource(kind)).within(namespace).data(json!({ "spec": spec }));
+    Item::new(&object).expect("a JSON value can be serialized")
 }

@@ -26,6 +26,11 @@ pub use monitor::Monitor;
 pub const ACCEPT: Statement<'static> = Statement::Accept(None);
 pub const DROP: Statement<'static> = Statement::Drop(None);
 
+/// Before connection tracking (nft(8), "Standard priority names").
+pub const RAW_PRIORITY: i32 = -300;
+/// After connection tracking, and before destination NAT.
+pub const MANGLE_PRIORITY: i32 = -150;
+
 /// The desired content of one table.
 pub struct Ruleset {
     family: NfFamily,
@@ -275,12 +280,30 @@ pub fn destination() -> Expression<'static> {
 
 /// Matches the packets of connections in one of the `states`, such as `new`.
 pub fn has_state(states: &[&str]) -> Statement<'static> {
-    let left = Expression::Named(NamedExpression::CT(CT { key: "state".into(), family: None, dir: None }));
-    Statement::Match(Match {
-        left,
-        right: Expression::List(states.iter().map(text).collect()),
-        op: Operator::IN,
-    })
+    has_flag(connection("state"), Expression::List(states.iter().map(text).collect()))
+}
+
+/// Matches if `left` has any of the flags in `right`.
+pub fn has_flag(left: Expression<'static>, right: Expression<'static>) -> Statement<'static> {
+    Statement::Match(Match { left, right, op: Operator::IN })
+}
+
+/// `name` may end with `*`.
+pub fn from_interface(name: &str) -> Statement<'static> {
+    is(meta(MetaKey::Iifname), text(name))
+}
+
+pub fn to_interface(name: &str) -> Statement<'static> {
+    is(meta(MetaKey::Oifname), text(name))
+}
+
+pub fn to_port(protocol: &'static str, port: u16) -> Statement<'static> {
+    is(field(protocol, "dport"), number(port))
+}
+
+/// A property of the packet's connection.
+pub fn connection(key: &'static str) -> Expression<'static> {
+    Expression::Named(NamedExpression::CT(CT { key: key.into(), family: None, dir: None }))
 }
 
 pub fn goto(chain: &str) -> Statement<'static> {

@@ -23,12 +23,6 @@ use tokio::sync::watch;
 const PORT: u16 = 6448;
 const MAX_LABEL_CHARS: usize = 1000;
 
-#[derive(clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    tls: TlsFiles,
-}
-
 /// One line in the text format of Prometheus. Most pods have no restarts, and need no series.
 fn restarts(pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
@@ -89,7 +83,7 @@ fn label_value(text: &str) -> String {
     format!("\"{escaped}\"")
 }
 
-pub async fn run(args: Args) -> Result<()> {
+pub async fn run(tls: &TlsFiles) -> Result<()> {
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch_all(&client, restarts);
@@ -115,7 +109,7 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = controller.run(reconcile) => result,
         result = cluster_faults::export(&client, publish_faults) => result,
-        result = server::serve(&client, &args.tls, PORT, Router::new().fallback(metrics)) => result,
+        result = server::serve(&client, tls, PORT, Router::new().fallback(metrics)) => result,
     }
 }
 

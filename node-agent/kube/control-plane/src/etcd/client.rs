@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// A member without quorum does not answer a linearizable request, and the start of its peers waits this long.
@@ -77,7 +78,7 @@ pub struct Header {
     pub revision: String,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub struct Alarm {
     #[serde(rename = "memberID", default)]
     pub member_id: String,
@@ -96,42 +97,6 @@ struct AlarmList {
 struct Refusal {
     code: u32,
     message: String,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Request<'a> {
-    Empty {},
-    Defragment {},
-    List {
-        linearizable: bool,
-    },
-    Hash {
-        revision: u64,
-    },
-    Member {
-        #[serde(rename = "ID")]
-        id: &'a str,
-    },
-    Add {
-        #[serde(rename = "peerURLs")]
-        peer_urls: [String; 1],
-        #[serde(rename = "isLearner")]
-        is_learner: bool,
-    },
-    Transfer {
-        #[serde(rename = "targetID")]
-        target_id: &'a str,
-    },
-    Compact {
-        revision: &'a str,
-        physical: bool,
-    },
-    Alarm {
-        action: &'a str,
-        #[serde(flatten)]
-        alarm: Option<&'a Alarm>,
-    },
 }
 
 fn integer<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
@@ -167,11 +132,11 @@ impl Etcd {
     }
 
     pub async fn hash(&self, revision: u64) -> Result<Hash> {
-        self.call("maintenance/hashkv", Request::Hash { revision }).await
+        self.call("maintenance/hashkv", json!({ "revision": revision }), LONG_TIMEOUT).await
     }
 
     pub async fn status(&self) -> Result<Status> {
-        self.call("maintenance/status", Request::Empty {}).await
+        self.call("maintenance/status", json!({}), TIMEOUT).await
     }
 
     /// Whether `member` responds and has a leader.
@@ -185,68 +150,60 @@ impl Etcd {
     }
 
     pub async fn membership(&self) -> Result<Membership> {
-        self.call("cluster/member/list", Request::List { linearizable: false }).await
+        self.call("cluster/member/list", json!({ "linearizable": false }), LIST_TIMEOUT).await
     }
 
     /// Fails unless the member has quorum.
     pub async fn agreed_membership(&self) -> Result<Membership> {
-        self.call("cluster/member/list", Request::List { linearizable: true }).await
+        self.call("cluster/member/list", json!({ "linearizable": true }), LIST_TIMEOUT).await
     }
 
     pub async fn add_learner(&self, address: IpAddr) -> Result<()> {
-        self.send("cluster/member/add", Request::Add { peer_urls: [peer_url(address)], is_learner: true })
-            .await
+        let learner = json!({ "peerURLs": [peer_url(address)], "isLearner": true });
+        self.send("cluster/member/add", learner).await
     }
 
     pub async fn promote(&self, id: &str) -> Result<()> {
-        self.send("cluster/member/promote", Request::Member { id }).await
+        self.send("cluster/member/promote", json!({ "ID": id })).await
     }
 
     pub async fn remove(&self, id: &str) -> Result<()> {
-        self.send("cluster/member/remove", Request::Member { id }).await
+        self.send("cluster/member/remove", json!({ "ID": id })).await
     }
 
     pub async fn transfer_leadership(&self, target_id: &str) -> Result<()> {
-        self.send("maintenance/transfer-leadership", Request::Transfer { target_id }).await
+        self.send("maintenance/transfer-leadership", json!({ "targetID": target_id })).await
     }
 
     pub async fn alarms(&self) -> Result<Vec<Alarm>> {
-        Ok(self
-            .call::<AlarmList>("maintenance/alarm", Request::Alarm { action: "GET", alarm: None })
-            .await?
-            .alarms)
+        let list: AlarmList = self.call("maintenance/alarm", json!({ "action": "GET" }), TIMEOUT).await?;
+        Ok(list.alarms)
     }
 
     pub async fn disarm(&self, alarm: &Alarm) -> Result<()> {
-        self.send("maintenance/alarm", Request::Alarm { action: "DEACTIVATE", alarm: Some(alarm) }).await
+        let request = json!({ "action": "DEACTIVATE", "memberID": alarm.member_id, "alarm": alarm.alarm });
+        self.send("maintenance/alarm", request).await
     }
 
     /// Drops the history before `revision` on all members.
     pub async fn compact(&self, revision: &str) -> Result<()> {
-        match self.send("kv/compaction", Request::Compact { revision, physical: true }).await {
-            Err(error)
-                if error.downcast_ref().is_some_and(|refusal: &Refusal| refusal.code == OUT_OF_RANGE) =>
-            {
-                Ok(())
-            }
-            result => result,
+        let request = json!({ "revision": revision, "physical": true });
+        let is_compacted = |refusal: &Refusal| refusal.code == OUT_OF_RANGE;
+        match self.call::<IgnoredAny>("kv/compaction", request, LONG_TIMEOUT).await {
+            Err(error) if error.downcast_ref::<Refusal>().is_some_and(is_compacted) => Ok(()),
+            result => result.map(drop),
         }
     }
 
     pub async fn defragment(&self) -> Result<()> {
-        self.send("maintenance/defragment", Request::Defragment {}).await
+        self.call::<IgnoredAny>("maintenance/defragment", json!({}), LONG_TIMEOUT).await.map(drop)
     }
 
-    async fn send(&self, path: &str, request: Request<'_>) -> Result<()> {
-        self.call::<IgnoredAny>(path, request).await.map(drop)
+    async fn send(&self, path: &str, request: Value) -> Result<()> {
+        self.call::<IgnoredAny>(path, request, TIMEOUT).await.map(drop)
     }
 
-    async fn call<T: DeserializeOwned>(&self, path: &str, request: Request<'_>) -> Result<T> {
-        let timeout = match request {
-            Request::Compact { .. } | Request::Defragment {} | Request::Hash { .. } => LONG_TIMEOUT,
-            Request::List { .. } => LIST_TIMEOUT,
-            _ => TIMEOUT,
-        };
+    async fn call<T: DeserializeOwned>(&self, path: &str, request: Value, timeout: Duration) -> Result<T> {
         let request = self.http.post(format!("{}/v3/{path}", self.url)).json(&request);
 
         let exchange = async {

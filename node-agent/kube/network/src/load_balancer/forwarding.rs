@@ -18,7 +18,7 @@ use futures_util::TryStreamExt as _;
 use ipnet::Ipv4Net;
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointSlice};
 use kube::ResourceExt as _;
 use nftables::expr::{Expression, Fib, FibFlag, FibResult, NamedExpression};
 use nftables::types::{NfChainType, NfFamily, NfHook};
@@ -26,12 +26,10 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 
 use super::{CONTROLLER, Port, flows, granted_ports, own_service};
 use crate::nft::{
-    ACCEPT, Ruleset, Table, any_of, assign, destination, field, goto, has_state, is, number, prefix, source,
-    text,
+    ACCEPT, MANGLE_PRIORITY, Ruleset, Table, any_of, assign, destination, field, goto, has_state, is, number,
+    prefix, source, text, to_port,
 };
 
-/// After connection tracking, and before destination NAT (nft(8), "Standard priority names").
-const MANGLE_PRIORITY: i32 = -150;
 /// The older form of `loadBalancerSourceRanges`.
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8);
@@ -94,23 +92,19 @@ fn desired(forwards: &[Forward], taken: &[Listener], service_cidr: Ipv4Net) -> R
     }
 
     // A Service on port 53 must not receive the node's own DNS queries.
-    table.rule(
-        "services",
-        [is(destination(), any_of([LOOPBACK, LINK_LOCAL, service_cidr].map(prefix))), ACCEPT],
-    );
+    let is_internal = is(destination(), any_of([LOOPBACK, LINK_LOCAL, service_cidr].map(prefix)));
+    table.rule("services", [is_internal, ACCEPT]);
     for Listener { address, port } in taken {
-        let has_port = is(field(port.protocol.name(), "dport"), number(port.number));
+        let has_port = to_port(port.protocol.name(), port.number);
         table.rule("services", [has_port, is(destination(), text(address)), ACCEPT]);
     }
 
     for Forward { port, target, clients } in forwards {
-        let has_port = is(field(port.protocol.name(), "dport"), number(port.number));
+        let has_port = to_port(port.protocol.name(), port.number);
         let is_client = is(source(), any_of(clients.iter().copied().map(prefix)));
         let set_port = assign(field(port.protocol.name(), "dport"), number(target.port()));
-        table.rule(
-            "services",
-            [has_port, is_client, assign(destination(), text(target.ip())), set_port, ACCEPT],
-        );
+        let set_address = assign(destination(), text(target.ip()));
+        table.rule("services", [has_port, is_client, set_address, set_port, ACCEPT]);
     }
     table
 }
@@ -149,14 +143,13 @@ struct Endpoints {
 
 impl Endpoints {
     fn from_slice(slice: &EndpointSlice) -> Option<Self> {
-        let ready = slice
-            .endpoints
-            .iter()
-            .filter(|endpoint| endpoint.conditions.as_ref().is_none_or(|state| state.ready != Some(false)));
-        let serving = slice
-            .endpoints
-            .iter()
-            .filter(|endpoint| endpoint.conditions.as_ref().is_none_or(|state| state.serving != Some(false)));
+        // The API defines an unknown condition as true.
+        let having = |condition: fn(&EndpointConditions) -> Option<bool>| {
+            let endpoints = slice.endpoints.iter();
+            endpoints.filter(move |endpoint| endpoint.conditions.as_ref().and_then(condition) != Some(false))
+        };
+        let ready = having(|conditions| conditions.ready);
+        let serving = having(|conditions| conditions.serving);
         Some(Self {
             namespace: slice.namespace(),
             service: slice.labels().get("kubernetes.io/service-name")?.clone(),

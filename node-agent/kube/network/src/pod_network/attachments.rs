@@ -13,7 +13,7 @@ use ipnet::Ipv4Net;
 use itertools::Itertools;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::process::Command;
@@ -49,15 +49,6 @@ struct Interface {
     sandbox: Option<PathBuf>,
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PluginInput<'a> {
-    cni_version: &'a str,
-    name: &'a str,
-    runtime_config: &'a RuntimeConfig,
-    prev_result: &'a Value,
-}
-
 impl Attachment {
     /// The pod's network namespace, if it still exists. The cache outlives a reboot.
     fn namespace(&self) -> Option<PathBuf> {
@@ -90,18 +81,19 @@ impl Attachment {
     /// Repeats the call of `portmap`, which changes nothing while the rules exist.
     async fn restore_host_ports(&self) -> Result<()> {
         let Some(namespace) = self.namespace() else { return Ok(()) };
-        let input = serde_json::to_vec(&PluginInput {
-            cni_version: VERSION,
-            name: NETWORK_NAME,
-            runtime_config: &self.capability_args,
-            prev_result: &self.result,
-        })?;
+        let request = json!({
+            "cniVersion": VERSION,
+            "name": NETWORK_NAME,
+            "runtimeConfig": self.capability_args,
+            "prevResult": self.result,
+        });
 
         let mut command = Command::new(format!("{PLUGIN_DIRECTORY}/castrum-portmap"));
         command.env("CNI_COMMAND", "ADD").env("CNI_PATH", PLUGIN_DIRECTORY).env("CNI_NETNS", namespace);
         command.env("CNI_CONTAINERID", &self.container_id).env("CNI_IFNAME", &self.if_name);
         let mut plugin = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-        plugin.stdin.take().context("the plugin has no input")?.write_all(&input).await?;
+        let input = request.to_string();
+        plugin.stdin.take().context("the plugin has no input")?.write_all(input.as_bytes()).await?;
 
         let output = plugin.wait_with_output().await?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
@@ -124,10 +116,9 @@ pub fn of_all_networks() -> impl Iterator<Item = Attachment> {
 
 /// Notifies `attached` whenever a pod gets its network, which is before its containers start. Returns only an error.
 pub async fn watch(attached: Arc<Notify>) -> Result<()> {
+    let descriptor = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
     // The descriptor is read like a pipe.
-    let mut events = pipe::Receiver::from_owned_fd_unchecked(inotify::init(
-        CreateFlags::CLOEXEC | CreateFlags::NONBLOCK,
-    )?)?;
+    let mut events = pipe::Receiver::from_owned_fd_unchecked(descriptor)?;
     loop {
         // The deletion of the directory ends the watch, and is an event too.
         std::fs::create_dir_all(CACHE)?;
@@ -156,17 +147,8 @@ pub async fn reach_host_ports(attachments: &[Attachment]) -> Result<bool> {
     if attachments.iter().all(|attachment| attachment.capability_args.port_mappings.is_empty()) {
         return Ok(true);
     }
-    let check = [
-        "--check",
-        "PREROUTING",
-        "--match",
-        "addrtype",
-        "--dst-type",
-        "LOCAL",
-        "--jump",
-        "CNI-HOSTPORT-DNAT",
-    ];
-    Ok(iptables("nat", &check).await? == Some(0))
+    let check = "--check PREROUTING --match addrtype --dst-type LOCAL --jump CNI-HOSTPORT-DNAT";
+    Ok(iptables("nat", &check.split(' ').collect_vec()).await? == Some(0))
 }
 
 pub async fn restore_host_ports(attachments: &[Attachment]) -> Result<()> {

@@ -1,6 +1,7 @@
 //! The nftables table `ip castrum`.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use castrum_kube_runtime::sockets::DNS_ADDRESS;
 use nftables::expr::{CT, CTDir, Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpression, Range};
@@ -9,14 +10,11 @@ use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::desired::{Args, Network, VXLAN_PORT, ingress_address};
 use crate::nft::{
-    DROP, Ruleset, destination, field, has_state, is, is_not, meta, number, prefix, source, text,
+    DROP, MANGLE_PRIORITY, RAW_PRIORITY, Ruleset, destination, field, from_interface, has_state, is, is_not,
+    meta, number, prefix, source, text, to_interface, to_port,
 };
 use crate::wireguard::tunnel;
 
-/// Before connection tracking (nft(8), "Standard priority names").
-const RAW_PRIORITY: i32 = -300;
-/// After connection tracking.
-const MANGLE_PRIORITY: i32 = -150;
 const DESTINATION_NAT_PRIORITY: i32 = -100;
 /// After the source NAT of kube-proxy.
 const MASQUERADE_PRIORITY: i32 = 110;
@@ -27,14 +25,14 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
     table.set("nodes", nodes.into_iter().map(Into::into));
 
     let from_pod = || is(source(), prefix(args.pod_cidr));
-    let is_vxlan = || is(field("udp", "dport"), number(VXLAN_PORT));
+    let is_vxlan = || to_port("udp", VXLAN_PORT);
 
     // A pod may send only from an address that is routed to its own veth.
     let route_back = Fib { result: FibResult::Oif, flags: [FibFlag::Saddr, FibFlag::Iif].into() };
     let has_no_route_back =
         is(Expression::Named(NamedExpression::Fib(route_back)), Expression::Boolean(false));
     table.base_chain("prerouting", NfChainType::Filter, NfHook::Prerouting, RAW_PRIORITY);
-    table.rule("prerouting", [is(meta(MetaKey::Iifname), text("veth*")), has_no_route_back, DROP]);
+    table.rule("prerouting", [from_interface("veth*"), has_no_route_back, DROP]);
     drop_forged_icmp(&mut table, args);
 
     // VXLAN has no authentication, so only nodes may send it. A pod's packet would get a node's address from NAT.
@@ -45,7 +43,7 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
     table.rule("forward", [is_vxlan(), is(destination(), text("@nodes")), DROP]);
 
     // In its nftables mode, kube-proxy drops the node's own packets to a Service address that it does not manage.
-    let nat = NAT { addr: Some(text(DNS_ADDRESS)), family: None, port: None, flags: None };
+    let nat = nat_to(DNS_ADDRESS);
     table.base_chain("output", NfChainType::NAT, NfHook::Output, DESTINATION_NAT_PRIORITY);
     table.rule("output", [is(destination(), text(args.dns_service)), Statement::DNAT(Some(nat))]);
 
@@ -54,7 +52,7 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
     table.base_chain("postrouting", NfChainType::NAT, NfHook::Postrouting, MASQUERADE_PRIORITY);
     // Masquerading would take the device's address in the pod network, but other nodes expect the node's address.
     let as_node = NAT { addr: Some(text(args.address)), ..nat.clone() };
-    let is_tunnelled = is(meta(MetaKey::Oifname), text(tunnel::DEVICE));
+    let is_tunnelled = to_interface(tunnel::DEVICE);
     let ports = Expression::Range(Box::new(Range { range: tunnel::NAT_PORTS.map(number) }));
     for protocol in ["tcp", "udp"] {
         let has_protocol = is(meta(MetaKey::L4proto), text(protocol));
@@ -66,27 +64,24 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
 
     // Network policies must tell the ingress from the clients of a NodePort, to which kube-proxy gives the node's address.
     if args.ingress {
-        let nat = NAT {
-            addr: Some(text(ingress_address(network.own_range))),
-            family: None,
-            port: None,
-            flags: None,
-        };
+        let nat = nat_to(ingress_address(network.own_range));
         // To this node's own pods, that address is the broadcast address.
         let is_remote = is_not(destination(), prefix(network.own_range));
-        table.rule(
-            "postrouting",
-            [is(source(), text(network.own_range.network())), is_remote, Statement::SNAT(Some(nat))],
-        );
+        let from_node = is(source(), text(network.own_range.network()));
+        table.rule("postrouting", [from_node, is_remote, Statement::SNAT(Some(nat))]);
     }
     table
+}
+
+fn nat_to(address: Ipv4Addr) -> NAT<'static> {
+    NAT { addr: Some(text(address)), family: None, port: None, flags: None }
 }
 
 /// A pod may report errors only about the connections of pods. It could otherwise lower the path MTU between any two nodes.
 fn drop_forged_icmp(table: &mut Ruleset, args: &Args) {
     table.base_chain("icmp_from_pods", NfChainType::Filter, NfHook::Prerouting, MANGLE_PRIORITY);
     let mut drop_if = |conditions: &[Statement<'static>]| {
-        let from_pod = [is(meta(MetaKey::Iifname), text("veth*")), is(meta(MetaKey::L4proto), text("icmp"))];
+        let from_pod = [from_interface("veth*"), is(meta(MetaKey::L4proto), text("icmp"))];
         table.rule("icmp_from_pods", from_pod.into_iter().chain(conditions.iter().cloned()).chain([DROP]));
     };
     let is_no_pod = |direction| {

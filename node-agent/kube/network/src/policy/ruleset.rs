@@ -13,8 +13,8 @@ use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::rules::{Direction, NodeRules, Ports, Rule};
 use crate::nft::{
-    ACCEPT, DROP, Ruleset, destination, field, goto, has_state, is, is_not, meta, number, prefix, source,
-    text,
+    ACCEPT, DROP, Ruleset, destination, field, from_interface, goto, has_state, is, is_not, meta, number,
+    prefix, source, text, to_interface,
 };
 use crate::pod_network::metadata;
 
@@ -57,12 +57,12 @@ pub fn desired(rules: &NodeRules, pods: &[LocalPod], pod_cidr: Ipv4Net) -> Rules
 
         let chain = format!("to-{}", pod.interface);
         table.chain(&chain);
-        table.rule("ingress", [is(meta(MetaKey::Oifname), text(&pod.interface)), goto(&chain)]);
+        table.rule("ingress", [to_interface(&pod.interface), goto(&chain)]);
         restrict(&mut table, &mut shared, &chain, pod, Direction::Ingress, allowed.ingress.as_deref());
 
         let chain = format!("from-{}", pod.interface);
         table.chain(&chain);
-        table.rule("egress", [is(meta(MetaKey::Iifname), text(&pod.interface)), goto(&chain)]);
+        table.rule("egress", [from_interface(&pod.interface), goto(&chain)]);
         if allowed.may_reach_metadata {
             table.rule("prerouting", metadata::forward_replies(pod.address));
         } else {
@@ -72,17 +72,14 @@ pub fn desired(rules: &NodeRules, pods: &[LocalPod], pod_cidr: Ipv4Net) -> Rules
     }
 
     // A new pod has no connectivity until its chains exist. Other software's containers have other addresses.
-    table.rule("egress", [is(meta(MetaKey::Iifname), text("veth*")), is(source(), prefix(pod_cidr)), DROP]);
-    table.rule(
-        "ingress",
-        [is(meta(MetaKey::Oifname), text("veth*")), is(destination(), prefix(pod_cidr)), DROP],
-    );
+    table.rule("egress", [from_interface("veth*"), is(source(), prefix(pod_cidr)), DROP]);
+    table.rule("ingress", [to_interface("veth*"), is(destination(), prefix(pod_cidr)), DROP]);
 
     // A new pod could also reach its node from its IPv6 link-local address.
     let link_local = NamedExpression::Prefix(Prefix { addr: Box::new(text("fe80::")), len: 10 });
     let from_link_local = is(field("ip6", "saddr"), Expression::Named(link_local));
     let is_not_icmp = is_not(meta(MetaKey::L4proto), number(IPV6_ICMP));
-    table.rule("egress", [is(meta(MetaKey::Iifname), text("veth*")), from_link_local, is_not_icmp, DROP]);
+    table.rule("egress", [from_interface("veth*"), from_link_local, is_not_icmp, DROP]);
     table
 }
 

@@ -9,14 +9,14 @@ use nftables::expr::{
     BinaryOperation, CT, CTDir, Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpression, RT, RTKey,
     TcpOption,
 };
-use nftables::stmt::{Match, Operator, Statement};
+use nftables::stmt::Statement;
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::probes;
 use super::tunnel::{Args, DEVICE, OUTSIDE_MARK};
 use crate::nft::{
-    ACCEPT, DROP, Ruleset, assign, destination, field, has_state, is, is_not, meta, number, prefix, source,
-    text,
+    ACCEPT, DROP, RAW_PRIORITY, Ruleset, assign, connection, destination, field, from_interface, has_flag,
+    has_state, is, is_not, meta, number, prefix, source, text, to_interface, to_port,
 };
 use crate::peers;
 use crate::pod_network::pod_ranges::PodRanges;
@@ -32,8 +32,6 @@ pub const UNDERLAY_PORTS: [Port; 3] = [
 
 /// The interfaces whose packets no other machine can read or forge.
 const INSIDE_INTERFACES: [&str; 3] = [DEVICE, "veth*", "lo"];
-/// Before connection tracking (nft(8), "Standard priority names").
-const RAW_PRIORITY: i32 = -300;
 /// After connection tracking, and before the stack's firewall.
 const MARK_PRIORITY: i32 = -195;
 /// After all source NAT.
@@ -62,19 +60,16 @@ fn add_forwarding(table: &mut Ruleset) {
     table.base_chain("relay", NfChainType::Filter, NfHook::Prerouting, RAW_PRIORITY);
     // The node's own range is routed to the device too, and has the address for its connections to other nodes' pods.
     table.rule("relay", [is(destination(), text("@own_pods")), ACCEPT]);
-    table.rule("relay", [is_from_tunnel(), is_relayed, Statement::Notrack]);
+    table.rule("relay", [from_interface(DEVICE), is_relayed, Statement::Notrack]);
 
     // A pod's packet would get the node's address from NAT, and pass for a probe.
     table.base_chain("forward", NfChainType::Filter, NfHook::Forward, 0);
-    table.rule(
-        "forward",
-        [is(field("udp", "dport"), number(probes::PORT)), is(destination(), text("@nodes")), DROP],
-    );
+    table.rule("forward", [to_port("udp", probes::PORT), is(destination(), text("@nodes")), DROP]);
 
     // Another node must not reach this node's network or metadata service with this node's address.
     let leaves_cluster = [DEVICE, "veth*"].map(|interface| is_not(meta(MetaKey::Oifname), text(interface)));
     let is_no_service = is(masked_flag(connection("status"), "dnat"), Expression::Number(0));
-    let opens_connection = [is_from_tunnel(), has_direction("original"), is_no_service];
+    let opens_connection = [from_interface(DEVICE), has_direction("original"), is_no_service];
     table.rule("forward", opens_connection.into_iter().chain(leaves_cluster).chain([DROP]));
 
     // An outside client may not get the ICMP message that a packet is too large for the tunnel.
@@ -83,10 +78,8 @@ fn add_forwarding(table: &mut Ruleset) {
     let route_mtu = Expression::Named(NamedExpression::RT(RT { key: RTKey::MTU, family: None }));
     for interface in [MetaKey::Iifname, MetaKey::Oifname] {
         let clamp = assign(segment_size.clone(), route_mtu.clone());
-        table.rule(
-            "forward",
-            [has_flag(field("tcp", "flags"), "syn"), is(meta(interface), text(DEVICE)), clamp],
-        );
+        let is_syn = has_flag(field("tcp", "flags"), text("syn"));
+        table.rule("forward", [is_syn, is(meta(interface), text(DEVICE)), clamp]);
     }
 }
 
@@ -95,14 +88,14 @@ fn add_inbound(table: &mut Ruleset, args: &Args) {
     table.base_chain(chain, NfChainType::Filter, NfHook::Prerouting, MARK_PRIORITY);
     // An ICMP error shares the marks of the connection that it quotes. It must neither change them nor follow them outside.
     for interface in INSIDE_INTERFACES {
-        table.rule(chain, [is(meta(MetaKey::Iifname), text(interface)), has_state(&["related"]), ACCEPT]);
+        table.rule(chain, [from_interface(interface), has_state(&["related"]), ACCEPT]);
     }
     // During the switch, a peer may open a connection outside the tunnel, and continue it inside.
     let unmark = assign(connection("mark"), masked(connection("mark"), !OUTSIDE_MARK));
-    table.rule(chain, [is_outside(), is_from_tunnel(), has_direction("original"), unmark]);
+    table.rule(chain, [is_outside(), from_interface(DEVICE), has_direction("original"), unmark]);
     table.rule(chain, route_reply_outside());
     for interface in INSIDE_INTERFACES {
-        table.rule(chain, [is(meta(MetaKey::Iifname), text(interface)), ACCEPT]);
+        table.rule(chain, [from_interface(interface), ACCEPT]);
     }
     table.rule(chain, [is(source(), prefix(args.pod_cidr)), DROP]);
     table.rule(chain, [is_not(source(), text("@nodes")), ACCEPT]);
@@ -122,14 +115,13 @@ fn add_outbound(table: &mut Ruleset, args: &Args) {
 
     let chain = "postrouting";
     table.base_chain(chain, NfChainType::Filter, NfHook::Postrouting, LAST_PRIORITY);
-    let enters_tunnel = || is(meta(MetaKey::Oifname), text(DEVICE));
     // An ICMP error has no port, so it also enters the tunnel if its connection stays outside.
-    table.rule(chain, [enters_tunnel(), has_state(&["related"]), ACCEPT]);
+    table.rule(chain, [to_interface(DEVICE), has_state(&["related"]), ACCEPT]);
     for (direction, bit) in TUNNELLED_MARKS {
-        table.rule(chain, [enters_tunnel(), has_direction(direction), set_bit(connection("mark"), bit)]);
+        table.rule(chain, [to_interface(DEVICE), has_direction(direction), set_bit(connection("mark"), bit)]);
     }
     for interface in INSIDE_INTERFACES {
-        table.rule(chain, [is(meta(MetaKey::Oifname), text(interface)), ACCEPT]);
+        table.rule(chain, [to_interface(interface), ACCEPT]);
     }
 
     // A removed node has no route into the tunnel, but its connections may still be open. The tunnel's own packets
@@ -161,10 +153,6 @@ fn route_reply_outside() -> [Statement<'static>; 3] {
     [is_outside(), has_direction("reply"), mark(meta(MetaKey::Mark))]
 }
 
-fn is_from_tunnel() -> Statement<'static> {
-    is(meta(MetaKey::Iifname), text(DEVICE))
-}
-
 fn is_outside() -> Statement<'static> {
     is_not(masked(connection("mark"), OUTSIDE_MARK), Expression::Number(0))
 }
@@ -182,18 +170,10 @@ fn set_bit(key: Expression<'static>, bit: u32) -> Statement<'static> {
     assign(key, Expression::BinaryOperation(Box::new(marked)))
 }
 
-fn connection(key: &'static str) -> Expression<'static> {
-    Expression::Named(NamedExpression::CT(CT { key: key.into(), family: None, dir: None }))
-}
-
 fn masked(value: Expression<'static>, mask: u32) -> Expression<'static> {
     Expression::BinaryOperation(Box::new(BinaryOperation::AND(value, Expression::Number(mask))))
 }
 
 fn masked_flag(value: Expression<'static>, flag: &str) -> Expression<'static> {
     Expression::BinaryOperation(Box::new(BinaryOperation::AND(value, text(flag))))
-}
-
-fn has_flag(flags: Expression<'static>, flag: &str) -> Statement<'static> {
-    Statement::Match(Match { left: flags, right: text(flag), op: Operator::IN })
 }

@@ -6,15 +6,14 @@ mod collector;
 mod samples;
 mod selectors;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use k8s_openapi::jiff::Timestamp;
 use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Value, json};
 
 use super::discovery::{Group, Resource};
 use super::failure::Failure;
@@ -77,62 +76,19 @@ fn serialize_items<S: Serializer>(
     serializer.collect_seq(items.clone())
 }
 
-/// A `NodeMetrics` object has `usage`, and a `PodMetrics` object has `containers`.
-#[serde_with::skip_serializing_none]
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Metrics<'a> {
-    api_version: &'static str,
-    kind: &'static str,
-    metadata: Metadata<'a>,
-    timestamp: Timestamp,
-    window: String,
-    usage: Option<Quantities>,
-    containers: Option<Vec<Container<'a>>>,
+/// The fields that `NodeMetrics` and `PodMetrics` share. The former also has `usage`, and the latter `containers`.
+fn metrics_object(kind: &str, identity: &Identity, usage: &Usage) -> Value {
+    json!({
+        "apiVersion": API_VERSION,
+        "kind": kind,
+        "metadata": identity,
+        "timestamp": usage.time,
+        "window": format!("{}ms", usage.window.as_millis()),
+    })
 }
 
-#[serde_with::skip_serializing_none]
-#[derive(Serialize)]
-struct Metadata<'a> {
-    namespace: Option<&'a str>,
-    name: &'a str,
-    labels: &'a BTreeMap<String, String>,
-}
-
-#[derive(Serialize)]
-struct Container<'a> {
-    name: &'a str,
-    usage: Quantities,
-}
-
-#[derive(Serialize)]
-struct Quantities {
-    cpu: String,
-    memory: String,
-}
-
-impl From<&Usage> for Quantities {
-    fn from(usage: &Usage) -> Self {
-        Self { cpu: format!("{}n", usage.nanocores), memory: format!("{}Ki", usage.memory_bytes / 1024) }
-    }
-}
-
-impl<'a> Metrics<'a> {
-    fn new(kind: &'static str, identity: &'a Identity, usage: &Usage) -> Self {
-        Self {
-            api_version: API_VERSION,
-            kind,
-            metadata: Metadata {
-                namespace: identity.namespace.as_deref(),
-                name: &identity.name,
-                labels: &identity.labels,
-            },
-            timestamp: usage.time,
-            window: format!("{}ms", usage.window.as_millis()),
-            usage: None,
-            containers: None,
-        }
-    }
+fn quantities(usage: &Usage) -> Value {
+    json!({ "cpu": format!("{}n", usage.nanocores), "memory": format!("{}Ki", usage.memory_bytes / 1024) })
 }
 
 async fn nodes(
@@ -143,9 +99,10 @@ async fn nodes(
     let Path(target) = target.unwrap_or(Path(Target::default()));
     let nodes = collector.nodes(&filter(&target, &options)?)?;
 
-    let items = nodes.iter().map(|Measured { object, usage }| Metrics {
-        usage: Some(usage.into()),
-        ..Metrics::new("NodeMetrics", &object.identity, usage)
+    let items = nodes.iter().map(|Measured { object, usage }| {
+        let mut item = metrics_object("NodeMetrics", &object.identity, usage);
+        item["usage"] = quantities(usage);
+        item
     });
     respond("NodeMetrics", &target, items)
 }
@@ -159,12 +116,12 @@ async fn pods(
     let pods = collector.pods(&filter(&target, &options)?)?;
 
     let items = pods.iter().filter_map(|Measured { object, usage }| {
-        let containers = usage.iter().map(|(name, usage)| Container { name, usage: usage.into() });
+        let containers =
+            usage.iter().map(|(name, usage)| json!({ "name": name, "usage": quantities(usage) }));
         let oldest = usage.iter().map(|(_, usage)| usage).min_by_key(|usage| usage.time)?;
-        Some(Metrics {
-            containers: Some(containers.collect()),
-            ..Metrics::new("PodMetrics", &object.identity, oldest)
-        })
+        let mut item = metrics_object("PodMetrics", &object.identity, oldest);
+        item["containers"] = containers.collect();
+        Some(item)
     });
     respond("PodMetrics", &target, items)
 }
@@ -180,15 +137,14 @@ fn filter(target: &Target, options: &ListOptions) -> Result<Filter, Failure> {
 }
 
 /// One object if the path has a name, and otherwise a list.
-fn respond<'a>(
+fn respond(
     kind: &str,
     target: &Target,
-    mut items: impl Iterator<Item = Metrics<'a>> + Clone,
+    mut items: impl Iterator<Item = Value> + Clone,
 ) -> Result<Response, Failure> {
     let Some(name) = &target.name else {
-        return Ok(
-            Json(List { api_version: API_VERSION, kind: format!("{kind}List"), items }).into_response()
-        );
+        let list = List { api_version: API_VERSION, kind: format!("{kind}List"), items };
+        return Ok(Json(list).into_response());
     };
 
     let item = items.next().ok_or_else(|| {

@@ -7,7 +7,7 @@
 //! searched and pruned like the others.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -51,6 +51,7 @@ pub fn parse_retention(text: &str) -> Result<Duration, String> {
     Ok(total)
 }
 
+#[derive(Default)]
 pub struct Store {
     root: PathBuf,
     retention: Duration,
@@ -70,14 +71,7 @@ struct CurrentFile {
 
 impl Store {
     pub fn new(root: PathBuf, retention: Duration, max_bytes: u64) -> Self {
-        Self {
-            root,
-            retention,
-            max_bytes,
-            current: HashMap::new(),
-            bytes_since_pruning: 0,
-            last_warning: None,
-        }
+        Self { root, retention, max_bytes, ..Self::default() }
     }
 
     /// The space that pruning frees for new lines.
@@ -167,13 +161,14 @@ struct StoredFile {
 }
 
 /// The largest directory is the greatest, and among equals the one that was written to longest ago.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Directory {
-    path: PathBuf,
     /// Including the subdirectories.
     bytes: u64,
-    modified: SystemTime,
-    files: BinaryHeap<StoredFile>,
-    subdirectories: BinaryHeap<Directory>,
+    modified: Reverse<SystemTime>,
+    path: PathBuf,
+    files: BTreeSet<StoredFile>,
+    subdirectories: BTreeSet<Directory>,
 }
 
 impl Directory {
@@ -183,9 +178,9 @@ impl Directory {
         let mut directory = Self {
             path,
             bytes: BLOCK_BYTES,
-            modified: SystemTime::UNIX_EPOCH,
-            files: BinaryHeap::new(),
-            subdirectories: BinaryHeap::new(),
+            modified: Reverse(SystemTime::UNIX_EPOCH),
+            files: BTreeSet::new(),
+            subdirectories: BTreeSet::new(),
         };
 
         for entry in entries {
@@ -203,8 +198,8 @@ impl Directory {
             } else {
                 let bytes = metadata.len().max(1).next_multiple_of(BLOCK_BYTES);
                 directory.bytes += bytes;
-                directory.modified = directory.modified.max(modified);
-                directory.files.push(StoredFile { modified: Reverse(modified), bytes, path: entry.path() });
+                directory.modified.0 = directory.modified.0.max(modified);
+                directory.files.insert(StoredFile { modified: Reverse(modified), bytes, path: entry.path() });
             }
         }
         Ok(directory)
@@ -220,8 +215,8 @@ impl Directory {
             return fs::remove_dir(&subdirectory.path);
         }
         self.bytes += subdirectory.bytes;
-        self.modified = self.modified.max(subdirectory.modified);
-        self.subdirectories.push(subdirectory);
+        self.modified.0 = self.modified.0.max(subdirectory.modified.0);
+        self.subdirectories.insert(subdirectory);
         Ok(())
     }
 
@@ -230,39 +225,19 @@ impl Directory {
     fn delete_one_file(&mut self) -> io::Result<()> {
         let own_bytes: u64 = self.files.iter().map(|file| file.bytes).sum();
         let has_larger_subdirectory =
-            self.subdirectories.peek().is_some_and(|largest| largest.bytes > own_bytes);
+            self.subdirectories.last().is_some_and(|largest| largest.bytes > own_bytes);
 
-        if has_larger_subdirectory && let Some(mut largest) = self.subdirectories.pop() {
+        if has_larger_subdirectory && let Some(mut largest) = self.subdirectories.pop_last() {
             self.bytes -= largest.bytes;
             largest.delete_one_file()?;
             self.add(largest)?;
-        } else if let Some(oldest) = self.files.pop() {
+        } else if let Some(oldest) = self.files.pop_last() {
             self.bytes -= oldest.bytes;
             fs::remove_file(oldest.path)?;
         }
         Ok(())
     }
 }
-
-impl Ord for Directory {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.bytes.cmp(&other.bytes).then(other.modified.cmp(&self.modified))
-    }
-}
-
-impl PartialOrd for Directory {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Directory {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Directory {}
 
 #[cfg(test)]
 pub mod tests {

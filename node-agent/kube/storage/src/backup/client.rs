@@ -17,10 +17,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::messages::explain;
-use super::worker::protocol::{
-    self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request, ResticAction,
-};
-pub use super::worker::protocol::{Damaged, NoRoom, Source};
+use super::worker::protocol::{self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request};
+pub use super::worker::protocol::{Damaged, NoRoom, ResticAction, Source};
 pub use crate::volumes::location::FileLocation;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -68,21 +66,6 @@ impl Worker {
         Ok(Frozen { worker: self.clone(), connection })
     }
 
-    /// A local volume is staged beside its current files under `id`, until [`Self::activate`] or [`Self::discard`]. Images are
-    /// added to the existing ones. A mounted volume is overwritten.
-    pub async fn restore(
-        &self,
-        repository: &Repository,
-        snapshot: &ResticSnapshot,
-        target: &FileLocation,
-        id: &str,
-        progress: &dyn Fn(u64),
-    ) -> Result<()> {
-        let action =
-            ResticAction::Restore { snapshot: snapshot.clone(), target: target.clone(), id: id.to_owned() };
-        self.run_restic(repository, action, progress).await.map(drop)
-    }
-
     /// Replaces the files of a local volume by those staged under `id`, in one step, unless that has happened.
     pub async fn activate(&self, volume: &str, id: &str) -> Result<()> {
         let request = Request::Activate { volume: volume.to_owned(), id: id.to_owned() };
@@ -92,16 +75,6 @@ impl Worker {
     /// Deletes the staged files of a local volume, if there are any.
     pub async fn discard(&self, volume: &str) -> Result<()> {
         self.call(&Request::Discard { volume: volume.to_owned() }, CALL_TIMEOUT).await
-    }
-
-    /// Restores into a temporary directory.
-    pub async fn test_restore(
-        &self,
-        repository: &Repository,
-        snapshot: &ResticSnapshot,
-        progress: &dyn Fn(u64),
-    ) -> Result<()> {
-        self.run_restic(repository, ResticAction::TestRestore(snapshot.clone()), progress).await.map(drop)
     }
 
     /// Creates the repository, unless it exists. The worker must be a master's.
@@ -116,15 +89,6 @@ impl Worker {
     /// Checks the repository's structure, and a random sample of its data.
     pub async fn check_sample(&self, repository: &Repository) -> Result<()> {
         self.run_restic(repository, ResticAction::Check { all_data: false }, &drop).await.map(drop)
-    }
-
-    pub async fn check_all(&self, repository: &Repository, progress: &dyn Fn(u64)) -> Result<()> {
-        self.run_restic(repository, ResticAction::Check { all_data: true }, progress).await.map(drop)
-    }
-
-    /// Deletes the data that no snapshot refers to. The worker may then delete any file, so it must be a master's.
-    pub async fn prune(&self, repository: &Repository, progress: &dyn Fn(u64)) -> Result<()> {
-        self.run_restic(repository, ResticAction::Prune, progress).await.map(drop)
     }
 
     pub async fn back_up(
@@ -144,7 +108,7 @@ impl Worker {
     }
 
     /// Serves the repository to the node until the action ends. Marks the repository if it is damaged.
-    async fn run_restic(
+    pub async fn run_restic(
         &self,
         repository: &Repository,
         action: ResticAction,
@@ -194,11 +158,8 @@ impl Worker {
         }
 
         let generation = repository.generation();
-        Ok(result?.map(|snapshot| ResticSnapshot {
-            generation,
-            added_bytes: server.added_bytes(),
-            ..snapshot
-        }))
+        let added_bytes = server.added_bytes();
+        Ok(result?.map(|snapshot| ResticSnapshot { generation, added_bytes, ..snapshot }))
     }
 
     async fn call<T: DeserializeOwned>(&self, request: &Request, limit: Duration) -> Result<T> {

@@ -15,15 +15,16 @@ use castrum_model::backup::{Backup, BackupReason, BackupSubject, Retention};
 use castrum_model::names::ComponentName;
 use futures_util::future::join3;
 use itertools::Itertools as _;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Signal;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::Cluster;
 use super::messages::{clean, explain};
+use crate::process_group::ProcessGroup;
 use crate::volumes::disks;
 
 const LOCAL_STORE: &str = "/var/lib/castrum/backups";
@@ -48,11 +49,8 @@ pub struct ComponentScripts {
 }
 
 fn scripts_of(cluster: &Cluster, component: &ComponentName) -> Result<ComponentScripts> {
-    cluster
-        .config()?
-        .components
-        .remove(component)
-        .with_context(|| format!("the masters do not run {component}"))
+    let scripts = cluster.config()?.components.remove(component);
+    scripts.with_context(|| format!("the masters do not run {component}"))
 }
 
 /// Takes a scheduled snapshot, and tests it.
@@ -153,18 +151,6 @@ impl Scripts for ComponentScripts {
     }
 }
 
-/// Stops a shell and its children when it is dropped.
-struct ProcessGroup(Child);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(leader) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-            // The processes may have just ended.
-            let _ = kill_process_group(leader, Signal::TERM);
-        }
-    }
-}
-
 /// Returns the exit status and the end of the standard error.
 async fn run_shell(
     script: &str,
@@ -172,16 +158,11 @@ async fn run_shell(
     output: Sender<Bytes>,
 ) -> io::Result<(ExitStatus, String)> {
     let mut command = Command::new("sh");
-    command
-        .args(["-c", script])
-        .process_group(0)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut shell = ProcessGroup(command.spawn()?);
-    let mut stdin = shell.0.stdin.take().expect("a pipe");
-    let mut stdout = shell.0.stdout.take().expect("a pipe");
-    let mut stderr = shell.0.stderr.take().expect("a pipe");
+    command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut shell = ProcessGroup::spawn(&mut command, Signal::TERM)?;
+    let mut stdin = shell.leader.stdin.take().expect("a pipe");
+    let mut stdout = shell.leader.stdout.take().expect("a pipe");
+    let mut stderr = shell.leader.stderr.take().expect("a pipe");
 
     let feed = async move {
         while let Some(chunk) = input.recv().await {
@@ -203,7 +184,7 @@ async fn run_shell(
     let mut log = Vec::new();
     let ((), drained, logged) = join3(feed, drain, stderr.read_to_end(&mut log)).await;
     drained.and(logged)?;
-    Ok((shell.0.wait().await?, last_lines(&log)))
+    Ok((shell.leader.wait().await?, last_lines(&log)))
 }
 
 fn last_lines(log: &[u8]) -> String {

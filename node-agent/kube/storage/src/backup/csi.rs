@@ -10,8 +10,7 @@ use futures_util::future::{join_all, try_join_all};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PostParams};
 use kube::{Api, ResourceExt as _};
-use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::claims::Claim;
@@ -27,30 +26,13 @@ const DEFAULT_CLASS_ANNOTATION: &str = "snapshot.storage.kubernetes.io/is-defaul
 const READY_TIMEOUT: Duration = Duration::from_mins(45);
 
 pub fn snapshot_kind() -> ApiResource {
-    ApiResource::from_gvk_with_plural(
-        &GroupVersionKind::gvk(GROUP, "v1", "VolumeSnapshot"),
-        "volumesnapshots",
-    )
+    ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", "VolumeSnapshot"))
 }
 
 /// A `VolumeSnapshot`. Dropping it deletes the object, and the claim that was made from it.
 pub struct Snapshot {
     api: Api<DynamicObject>,
     name: TemporaryName,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct SnapshotStatus {
-    /// Set once later writes cannot reach the snapshot.
-    creation_time: Option<String>,
-    ready_to_use: Option<bool>,
-    error: Option<SnapshotError>,
-}
-
-#[derive(Deserialize)]
-struct SnapshotError {
-    message: Option<String>,
 }
 
 /// Takes snapshots of all `claims` at one instant. `None` unless each has a `VolumeSnapshotClass`.
@@ -72,8 +54,7 @@ async fn find_classes(cluster: &Cluster, claims: &[&Claim]) -> Result<Option<Vec
         claims.iter().map(|claim| Some(&claim.volume.as_ref()?.spec.as_ref()?.csi.as_ref()?.driver));
     let Some(drivers) = drivers.collect::<Option<Vec<_>>>() else { return Ok(None) };
 
-    let kind = GroupVersionKind::gvk(GROUP, "v1", "VolumeSnapshotClass");
-    let kind = ApiResource::from_gvk_with_plural(&kind, "volumesnapshotclasses");
+    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", "VolumeSnapshotClass"));
     let classes = list_if_defined(cluster, &kind, &ListParams::default()).await?;
     Ok(drivers.into_iter().map(|driver| choose_class(&classes, driver)).collect())
 }
@@ -99,10 +80,8 @@ async fn freeze(cluster: &Cluster, claims: &[&Claim]) -> Result<Vec<Frozen>> {
 
     let workers = try_join_all(by_node.keys().map(|node| cluster.worker_on(node))).await?;
     let pause = options::max_pause(claims);
-    try_join_all(
-        workers.iter().zip(by_node.values()).map(|(worker, locations)| worker.freeze(locations, pause)),
-    )
-    .await
+    let freezes = workers.iter().zip(by_node.values());
+    try_join_all(freezes.map(|(worker, locations)| worker.freeze(locations, pause))).await
 }
 
 impl Snapshot {
@@ -114,32 +93,29 @@ impl Snapshot {
         let spec = json!({ "volumeSnapshotClassName": class, "source": { "persistentVolumeClaimName": claim.name.name } });
         let mut object = DynamicObject::new(snapshot.name.as_str(), &kind).data(json!({ "spec": spec }));
         object.metadata = snapshot.name.metadata();
-        snapshot
-            .api
-            .create(&PostParams::default(), &object)
-            .await
-            .context("failed to create a VolumeSnapshot")?;
+        let created = snapshot.api.create(&PostParams::default(), &object).await;
+        created.context("failed to create a VolumeSnapshot")?;
 
-        snapshot.wait_until(|status| status.creation_time.is_some(), timeout).await?;
+        // The time is set once later writes cannot reach the snapshot.
+        snapshot.wait_until(|status| status["creationTime"].is_string(), timeout).await?;
         Ok(snapshot)
     }
 
     /// The snapshot controller retries after an error.
-    async fn wait_until(&self, is_done: fn(&SnapshotStatus) -> bool, timeout: Duration) -> Result<()> {
+    async fn wait_until(&self, is_done: fn(&Value) -> bool, timeout: Duration) -> Result<()> {
         let started = Instant::now();
         loop {
             let object = self.api.get(self.name.as_str()).await?;
-            let status = SnapshotStatus::deserialize(&object.data["status"]).unwrap_or_default();
-            if is_done(&status) {
+            let status = &object.data["status"];
+            if is_done(status) {
                 return Ok(());
             }
 
-            let cause = status.error.and_then(|error| error.message);
             ensure!(
                 started.elapsed() < timeout,
                 "the VolumeSnapshot was not ready within {} s: {}",
                 timeout.as_secs(),
-                cause.as_deref().unwrap_or("check the snapshot controller")
+                status["error"]["message"].as_str().unwrap_or("check the snapshot controller")
             );
             sleep((started.elapsed() / 10).clamp(Duration::from_millis(100), Duration::from_secs(10))).await;
         }
@@ -147,7 +123,7 @@ impl Snapshot {
 
     /// Creates a claim like `source` from the snapshot, and mounts it.
     pub async fn mount(&self, cluster: &Cluster, source: &Claim, timeout: Duration) -> Result<Mount> {
-        self.wait_until(|status| status.ready_to_use == Some(true), READY_TIMEOUT).await?;
+        self.wait_until(|status| status["readyToUse"] == true, READY_TIMEOUT).await?;
 
         let volume =
             source.volume.as_ref().and_then(|volume| volume.spec.as_ref()).context("the volume is gone")?;

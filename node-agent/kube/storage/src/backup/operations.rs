@@ -14,6 +14,7 @@ use castrum_model::units::bytes;
 use itertools::Itertools as _;
 
 use super::claims::{self, Claim};
+use super::client::ResticAction;
 use super::cluster::Cluster;
 use super::locks::Lock;
 use super::messages::explain;
@@ -200,7 +201,8 @@ impl Operation<'_> {
             let watchdog = Watchdog::new(&listing, [subject.clone()]);
             let progress = watchdog.observe(self.progress);
             let report = |count: u64| progress(format!("freeing the space of {subject}: {}", bytes(count)));
-            watchdog.guard(self.cluster.own_worker().prune(&repository, &report)).await?;
+            let master = self.cluster.own_worker();
+            watchdog.guard(master.run_restic(&repository, ResticAction::Prune, &report)).await?;
         }
         Ok(())
     }

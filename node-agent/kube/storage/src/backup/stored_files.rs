@@ -5,7 +5,7 @@ use castrum_backup::{Repository, Store};
 use castrum_model::backup::{Backup, ResticSnapshot};
 use castrum_model::units::bytes;
 
-use super::client::{FileLocation, Worker};
+use super::client::{FileLocation, ResticAction, Worker};
 use super::job::Job;
 use super::watchdog::Watchdog;
 
@@ -47,8 +47,10 @@ impl StoredFiles {
             |count: u64| progress(format!("restoring `{name}` on {}: {}", worker.node, bytes(count)));
         report(0);
 
-        let work = worker.restore(&self.repository, &self.snapshot, location, id, &report);
-        watchdog.guard(work).await.with_context(|| format!("failed to restore `{name}`"))
+        let snapshot = self.snapshot.clone();
+        let action = ResticAction::Restore { snapshot, target: location.clone(), id: id.to_owned() };
+        let work = worker.run_restic(&self.repository, action, &report);
+        watchdog.guard(work).await.map(drop).with_context(|| format!("failed to restore `{name}`"))
     }
 
     /// Reads all data of the repository.
@@ -58,7 +60,7 @@ impl StoredFiles {
         let progress = watchdog.observe(progress);
         let report = |count: u64| progress(format!("checking `{name}`: {}", bytes(count)));
 
-        let work = worker.check_all(&self.repository, &report);
-        watchdog.guard(work).await.with_context(|| format!("failed to check `{name}`"))
+        let work = worker.run_restic(&self.repository, ResticAction::Check { all_data: true }, &report);
+        watchdog.guard(work).await.map(drop).with_context(|| format!("failed to check `{name}`"))
     }
 }

@@ -17,7 +17,7 @@ use castrum_model::units;
 use kube::ResourceExt as _;
 
 use super::claims;
-use super::client::{Damaged, FileLocation};
+use super::client::{Damaged, FileLocation, ResticAction};
 use super::cluster::Cluster;
 use super::messages::{clean, explain};
 use super::stored_files::StoredFiles;
@@ -167,7 +167,7 @@ impl Test<'_> {
         let report = |count: u64| (self.progress)(format!("{step}: {}", units::bytes(count)));
 
         let start = Instant::now();
-        worker.test_restore(&files.repository, &files.snapshot, &report).await?;
+        worker.run_restic(&files.repository, ResticAction::TestRestore(files.snapshot), &report).await?;
         Ok(Verification::Restored { at: now(), restore_millis: millis_since(start), checked: false })
     }
 

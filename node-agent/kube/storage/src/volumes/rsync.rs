@@ -13,15 +13,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use castrum_kube_runtime::status::{describe, runtime_directory};
 use castrum_kube_runtime::tls::TlsFiles;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader, copy_bidirectional_with_sizes};
 use tokio::net::UnixStream;
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 use super::args::Args;
 use super::changes::{BaselineId, Changes};
 use super::disks::DATA_DIRECTORY;
 use super::server::{self, Request};
+use crate::process_group::ProcessGroup;
 
 const BUFFER_BYTES: usize = 256 << 10;
 /// The flags of every pass. A negative window compares times to the nanosecond.
@@ -206,7 +207,7 @@ impl Transfer {
         let mut command = Command::new(&self.args.rsync);
         command.args(FLAGS).args(flags).arg(format!("--rsh={tunnel}"));
         command.arg(format!("{}::volume/", self.source)).arg(self.files());
-        let mut rsync = ProcessGroup::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+        let mut rsync = spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
 
         // The first errors name the cause.
         let mut errors = Vec::new();
@@ -215,11 +216,11 @@ impl Transfer {
                 errors.push(line.to_owned());
             }
         };
-        let stdout = rsync.0.stdout.take().context("no pipe")?;
-        let stderr = rsync.0.stderr.take().context("no pipe")?;
+        let stdout = rsync.leader.stdout.take().context("no pipe")?;
+        let stderr = rsync.leader.stderr.take().context("no pipe")?;
         tokio::try_join!(read_lines(stdout, line_end, on_line), read_lines(stderr, b'\n', record_error))?;
 
-        let status = rsync.0.wait().await?;
+        let status = rsync.leader.wait().await?;
         if !status.success() {
             if status.code() == Some(PARTIAL_TRANSFER) && errors.len() == 1 {
                 // The source then reported no cause.
@@ -243,21 +244,9 @@ async fn read_lines(pipe: impl AsyncRead + Unpin, line_end: u8, mut on_line: imp
     Ok(())
 }
 
-/// Rsync forks, so dropping this kills all its processes.
-struct ProcessGroup(Child);
-
-impl ProcessGroup {
-    fn spawn(command: &mut Command) -> Result<Self> {
-        command.process_group(0).spawn().map(Self).context("failed to run rsync")
-    }
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
-    }
+/// Rsync forks, so dropping the result kills all its processes.
+fn spawn(rsync: &mut Command) -> Result<ProcessGroup> {
+    ProcessGroup::spawn(rsync, Signal::KILL).context("failed to run rsync")
 }
 
 /// Lets the rsync on the other end of `stream` read one volume. The chroot confines both that client and a pod that swaps a
@@ -277,7 +266,7 @@ pub(super) async fn send(
 
     let (own_end, child_end) = std::os::unix::net::UnixStream::pair()?;
     let child_end = OwnedFd::from(child_end);
-    let _rsync = ProcessGroup::spawn(
+    let _rsync = spawn(
         Command::new(program)
             .args(["--server", "--daemon", &format!("--config={}", config.path().display()), "."])
             .stdin(child_end.try_clone()?)

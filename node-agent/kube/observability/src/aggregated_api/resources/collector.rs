@@ -12,6 +12,7 @@ use castrum_kube_runtime::status::describe;
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Client, ResourceExt};
+use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::samples::{self, NodeSeries, Usage};
@@ -29,8 +30,9 @@ const MAX_ANSWER_BYTES: usize = 8 << 20;
 const KUBELET_PORT: u16 = 10250;
 
 /// The fields by which a request selects an object.
-#[derive(Default, PartialEq)]
+#[derive(Default, PartialEq, Serialize)]
 pub struct Identity {
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     pub name: String,
     pub labels: BTreeMap<String, String>,

@@ -57,9 +57,19 @@ pub enum Request {
 pub enum ResticAction {
     Init,
     BackUp(Source),
-    Restore { snapshot: ResticSnapshot, target: FileLocation, id: String },
+    /// A local volume is staged beside its current files under `id`, until [`Request::Activate`] or [`Request::Discard`].
+    /// Images are added to the existing ones. A mounted volume is overwritten.
+    Restore {
+        snapshot: ResticSnapshot,
+        target: FileLocation,
+        id: String,
+    },
+    /// Restores into a temporary directory.
     TestRestore(ResticSnapshot),
-    Check { all_data: bool },
+    Check {
+        all_data: bool,
+    },
+    /// Deletes the data that no snapshot refers to. The worker may then delete any file, so it must be a master's.
     Prune,
 }
 
