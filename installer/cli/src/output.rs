@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::args::{Format, Global};
 use crate::os_error;
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::progress::{HumanScreen, JsonScreen, ScreenOpts};
 use crate::view::{Opts, style};
 
@@ -62,7 +62,7 @@ pub(super) fn print_view(
 
 /// With JSON or YAML output, writes the result of a command that has no other document.
 pub(super) fn print_result(changed: bool, global: &Global) {
-    print_data(&Document::Result(json::CommandResult { changed }), global);
+    print_data(&Document::Result { changed }, global);
 }
 
 /// Writes `document` as JSON or YAML. With table output, writes nothing.
@@ -77,6 +77,11 @@ pub(super) fn note_summary(text: &str, global: &Global) {
     if global.output == Format::Table {
         note(text);
     }
+}
+
+/// Writes `document` as one line, for a command that prints a stream of documents or events.
+pub(super) fn print_line(document: &Document<'_>, format: Format) {
+    print_lines(&style::json_line(&document.to_value()), format);
 }
 
 /// Writes JSON lines. For YAML, each line becomes one document of a stream.

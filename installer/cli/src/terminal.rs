@@ -22,7 +22,7 @@ use crate::output::{self, note, note_opts, opts, print, print_data, print_json, 
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
 use crate::view::changes::Changes;
 use crate::view::findings::{finding_lines, plan_notes};
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::progress::HumanScreen;
 use crate::view::provider::checked_line;
@@ -202,7 +202,7 @@ impl Frontend for Terminal<'_> {
             Report::ProviderCheck(outcome) if self.is_table() => {
                 print(&checked_line(outcome, &opts(global, SystemClock.now())));
             }
-            Report::DryRun { removals } => print_data(&Document::DryRun(json::DryRun { removals }), global),
+            Report::DryRun { removals } => print_data(&Document::DryRun { removals }, global),
             Report::Inventory { .. } | Report::ProviderCheck(_) => {}
         }
     }

@@ -7,15 +7,14 @@ use castrum_project::platform::PlatformSpec;
 use super::shared::{block_on, load, load_quietly, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, note_opts, note_summary, print_lines, print_view};
+use crate::output::{note, note_opts, note_summary, print_line, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::findings::version_lines;
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::software::failures_text;
-use crate::view::style::json_line;
 
 pub fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal { skip_backup: args.skip_backup.is_set, ..Terminal::new(global) };
@@ -105,8 +104,7 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
         }
         if global.output != Format::Table {
             // Print a single line, because an upgrade that has work to do also prints one event per line.
-            let unchanged = Document::Result(json::CommandResult { changed: false });
-            print_lines(&json_line(&unchanged.to_value()), global.output);
+            print_line(&Document::Result { changed: false }, global.output);
         }
         return Ok(exit::SUCCESS);
     }

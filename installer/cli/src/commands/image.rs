@@ -10,7 +10,7 @@ use crate::exit;
 use crate::output::{note_summary, print_document};
 use crate::terminal::Terminal;
 use crate::view::image::{image_document, image_text, images_table};
-use crate::view::json::{Document, List};
+use crate::view::json::Document;
 
 pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
     let target = match args.target {
@@ -77,6 +77,7 @@ pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
 }
 
 fn show(images: &[StoredImage], placeholder: &str, global: &Global) {
-    let document = Document::Images(List { items: images.iter().collect() });
-    print_document(&document, global, |opts| images_table(images, placeholder, opts));
+    print_document(&Document::Images { items: images }, global, |opts| {
+        images_table(images, placeholder, opts)
+    });
 }

@@ -264,7 +264,7 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
 
-    print_data(&Document::WaitFor(json::MetCondition { condition: &args.condition, met: true }), global);
+    print_data(&Document::WaitFor { condition: &args.condition, met: true }, global);
     Ok(exit::SUCCESS)
 }
 

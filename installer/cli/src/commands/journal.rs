@@ -12,7 +12,7 @@ use castrum_state::store::runs;
 use super::shared::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{self, note, opts, print, print_json, print_lines, print_view};
+use crate::output::{self, note, opts, print, print_document, print_lines, print_view};
 use crate::terminal::Terminal;
 use crate::view::events::{EventFilter, RunInfo, events_ndjson, events_text, journal_entry, runs_table};
 use crate::view::json::Document;
@@ -23,10 +23,7 @@ pub fn list(global: &Global) -> Result<u8, Error> {
     let project = ops::journal_project(&global.file, &global.inputs, &terminal)?;
     let all = runs(ops::read_events(&project, &terminal)?);
     let items: Vec<_> = all.iter().map(|run| RunInfo::new(run, project.is_run_in_progress(run))).collect();
-    match global.output {
-        Format::Table => print(&runs_table(&items, &opts(global, SystemClock.now()))),
-        format => print_json(&Document::Runs(items.into()).to_value(), format),
-    }
+    print_document(&Document::Runs { items: &items }, global, |opts| runs_table(&items, opts));
     Ok(exit::SUCCESS)
 }
 

@@ -8,10 +8,9 @@ use castrum_provider::{BootDevice, PowerState};
 use super::shared::{load_quietly, parse};
 use crate::args::{self, Format, Global, Power, PowerStart, PowerStop};
 use crate::exit;
-use crate::output::{note, note_summary, print, print_data, print_lines, write_error};
+use crate::output::{note, note_summary, print, print_data, print_line, write_error};
 use crate::terminal::Terminal;
-use crate::view::json::{self, Document};
-use crate::view::style::json_line;
+use crate::view::json::Document;
 
 pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
     let (target, action, stop, start) = match args {
@@ -38,8 +37,8 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
     let change = ops::set_power(&context, &Terminal::approving(global, stop.approval), &options).await?;
 
     note_summary(&power_text(&options, &change), global);
-    let fields = json::Power { node: &options.node, action, before: change.before, power: change.after };
-    print_data(&Document::Power(fields), global);
+    let PowerChange { before, after } = change;
+    print_data(&Document::Power { node: &options.node, action, before, power: after }, global);
     Ok(exit::SUCCESS)
 }
 
@@ -65,8 +64,7 @@ pub async fn console(args: &args::Console, global: &Global) -> Result<u8, Error>
     let log = &console.log;
     let lines = &log.console[log.console.len().saturating_sub(args.lines)..];
     if global.output != Format::Table && !args.follow {
-        let fields = json::Console { node: &node, stages: &log.stages, lines };
-        print_data(&Document::Console(fields), global);
+        print_data(&Document::Console { node: &node, stages: &log.stages, lines }, global);
         return Ok(exit::SUCCESS);
     }
     if log.console.is_empty() {
@@ -85,8 +83,7 @@ fn print_console(node: &NodeName, lines: &[String], format: Format) {
         if format == Format::Table {
             print(&format!("{line}\n"));
         } else {
-            let document = Document::ConsoleLine(json::ConsoleLine { node, line });
-            print_lines(&json_line(&document.to_value()), format);
+            print_line(&Document::ConsoleLine { node, line }, format);
         }
     }
 }

@@ -30,7 +30,7 @@ use self::shared::{block_on, parse, run_on};
 use crate::args::{Bundle, Cli, Command, Image, Provider, Run, State};
 use crate::exit;
 use crate::output::{print, print_document};
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 
 pub fn run(cli: &mut Cli) -> Result<u8, Error> {
     cli.global.inputs = read_variables(&cli.global.variable_files, &cli.global.variables)?;
@@ -96,9 +96,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         }
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
-            print_document(&Document::Version(json::Version { version }), global, |_| {
-                format!("castrum {version}\n")
-            });
+            print_document(&Document::Version { version }, global, |_| format!("castrum {version}\n"));
             Ok(exit::SUCCESS)
         }
         Command::ManPages { directory } => {

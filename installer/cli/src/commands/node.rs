@@ -22,7 +22,7 @@ use crate::exit;
 use crate::output::{note, note_summary, print, print_data};
 use crate::terminal::Terminal;
 use crate::view::get::ListKind;
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::logs::collected_text;
 
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
@@ -145,7 +145,7 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
         format!("{node} has no pending replacement.\n")
     };
     note_summary(&summary, global);
-    print_data(&Document::Cancellation(json::Cancellation { node: &node, cancelled }), global);
+    print_data(&Document::Cancellation { node: &node, cancelled }, global);
     Ok(exit::SUCCESS)
 }
 

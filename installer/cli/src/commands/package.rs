@@ -16,7 +16,7 @@ use crate::exit;
 use crate::output::{note, note_opts, print_document, print_view};
 use crate::terminal::Terminal;
 use crate::view::changes::Changes;
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::package::{details_json, details_text, edit_text, packages_table};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::software::releases_table;
@@ -29,7 +29,7 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
             let repositories = context.as_ref().map(Context::repositories);
             let term = term.as_deref().unwrap_or_default();
             let packages = ops::search_packages(repositories, &Terminal::new(global), term).await?;
-            let document = Document::Charts(json::List { items: packages.iter().collect() });
+            let document = Document::Charts { items: &packages };
             print_document(&document, global, |opts| packages_table(&packages, opts));
             Ok(exit::SUCCESS)
         }),
@@ -49,13 +49,13 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
         }),
         Package::List => block_on(global, async {
             let releases = ops::list_releases(&load(global)?, &Terminal::new(global)).await?;
-            let document = Document::Releases(json::List { items: releases.iter().collect() });
+            let document = Document::Releases { items: &releases };
             print_document(&document, global, |opts| releases_table(&releases, opts));
             Ok(exit::SUCCESS)
         }),
         Package::Password { name } => block_on(global, async {
             let password = ops::release_password(&load_quietly(global)?, name).await?;
-            let document = Document::Password(json::Password { name, password: &password });
+            let document = Document::Password { name, password: &password };
             print_document(&document, global, |_| format!("{password}\n"));
             Ok(exit::SUCCESS)
         }),

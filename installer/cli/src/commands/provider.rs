@@ -13,7 +13,7 @@ use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, print_data, print_view};
 use crate::terminal::Terminal;
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::provider::{listed_json, listed_text, verdict_text};
 
 pub async fn list(global: &Global) -> Result<u8, Error> {
@@ -41,8 +41,7 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
     };
 
     let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
-    let fields = json::ProviderCheck { provider: &args.name, checks: &outcomes, cleanup_error };
-    print_data(&Document::ProviderCheck(fields), global);
+    print_data(&Document::ProviderCheck { provider: &args.name, checks: &outcomes, cleanup_error }, global);
     note(&verdict_text(&args.name, &outcomes));
 
     cleanup?;

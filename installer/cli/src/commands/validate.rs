@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::args::{Format, Global};
 use crate::exit;
 use crate::output::{note, print_json};
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use crate::view::style::counted;
 
 pub fn run(global: &Global) -> Result<u8, Error> {
@@ -47,9 +47,8 @@ pub struct ValidationReport {
 impl ValidationReport {
     fn to_json(&self) -> Value {
         let Findings { file, list, omitted } = &self.findings;
-        let fields =
-            json::Validation { file, valid: self.blueprint.is_some(), findings: list, left_out: *omitted };
-        Document::Validation(fields).to_raw_value()
+        let valid = self.blueprint.is_some();
+        Document::Validation { file, valid, findings: list, left_out: *omitted }.to_raw_value()
     }
 
     /// Renders the findings and a summary line as text.

@@ -9,7 +9,7 @@ use crate::args::{Global, Volume};
 use crate::exit;
 use crate::output::{print_document, print_result};
 use crate::terminal::Terminal;
-use crate::view::json::{Document, List};
+use crate::view::json::Document;
 use crate::view::volume::volumes_table;
 
 pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
@@ -36,7 +36,6 @@ pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
     let volumes = ops::list_volumes(context).await?;
-    let document = Document::Volumes(List { items: volumes.iter().collect() });
-    print_document(&document, global, |opts| volumes_table(&volumes, opts));
+    print_document(&Document::Volumes { items: &volumes }, global, |opts| volumes_table(&volumes, opts));
     Ok(exit::SUCCESS)
 }

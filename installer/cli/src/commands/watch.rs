@@ -18,10 +18,9 @@ use super::shared::run_on;
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::interrupt::{STOPPING, interruptible};
-use crate::output::{note, print_lines};
+use crate::output::{note, print_line};
 use crate::terminal::Terminal;
 use crate::view::json::{self, Document};
-use crate::view::style::json_line;
 
 pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
     let location = match &args.state {
@@ -115,10 +114,10 @@ impl Reporter<'_> {
     }
 
     fn print(&self, prefix: &str, message: &str, event: json::WatchEvent<'_>) {
-        let event = Document::Watch(json::WatchReport { at: SystemClock.now(), message, event }).to_value();
+        let document = Document::Watch(json::WatchReport { at: SystemClock.now(), message, event });
         match self.global.output {
             Format::Table => note(&format!("{prefix}{}\n", clean(message))),
-            format => print_lines(&json_line(&event), format),
+            format => print_line(&document, format),
         }
     }
 

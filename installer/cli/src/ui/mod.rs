@@ -28,7 +28,7 @@ use tokio::net::TcpListener;
 use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, note_summary, print_document};
-use crate::view::json::{self, Document};
+use crate::view::json::Document;
 use access::Access;
 use apps::{Apps, Credentials};
 use worker::Worker;
@@ -47,7 +47,7 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
         let access = Access::new()?;
         // Browsers send no fragment in requests or in `Referer`.
         let url = format!("http://{}/#token={}", listener.local_addr().map_err(failed)?, access.token);
-        print_document(&Document::Ui(json::Dashboard { url: &url }), global, |_| format!("{url}\n"));
+        print_document(&Document::Ui { url: &url }, global, |_| format!("{url}\n"));
         note_summary("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n", global);
         axum::serve(listener, api::router(access, apps)).await.map_err(failed)?;
         Ok(exit::SUCCESS)

@@ -6,7 +6,7 @@ use castrum_state::text::{clean, utc};
 use serde_json::Value;
 
 use super::Opts;
-use super::json::{self, Document, ListedBackup};
+use super::json::{Document, ListedBackup};
 use super::style::{Tone, bytes, duration};
 use super::table::{Cell, Table, cell, toned};
 
@@ -95,5 +95,5 @@ pub fn backups_json(list: &BackupList) -> Value {
         .iter()
         .map(|entry| ListedBackup::Unreadable { name: &entry.name, error: &entry.cause });
     let items = list.backups.iter().map(ListedBackup::Readable).chain(unreadable).collect();
-    Document::Backups(json::Backups { store: &list.store, items }).to_value()
+    Document::Backups { store: &list.store, items }.to_value()
 }

@@ -171,14 +171,14 @@ impl Filter {
 
 pub fn get_json(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Value {
     let document = match kind {
-        ListKind::Nodes => Document::Nodes(lists::nodes(cluster, filter, now).into()),
-        ListKind::Components => Document::Components(lists::components(cluster, filter, now).into()),
-        ListKind::Resources => Document::Resources(lists::resources(cluster, filter).into()),
-        ListKind::Checks => Document::Checks(lists::checks(cluster, filter, now).into()),
-        ListKind::Firewall => Document::Firewall(ports::firewall(cluster, filter).into()),
-        ListKind::Waves => Document::Waves(lists::waves(cluster, filter).into()),
-        ListKind::Ports => Document::Ports(ports::matrix(cluster, filter).into()),
-        ListKind::Packages => Document::Packages(lists::packages(cluster, filter).into()),
+        ListKind::Nodes => Document::Nodes { items: lists::nodes(cluster, filter, now) },
+        ListKind::Components => Document::Components { items: lists::components(cluster, filter, now) },
+        ListKind::Resources => Document::Resources { items: lists::resources(cluster, filter) },
+        ListKind::Checks => Document::Checks { items: lists::checks(cluster, filter, now) },
+        ListKind::Firewall => Document::Firewall { items: ports::firewall(cluster, filter) },
+        ListKind::Waves => Document::Waves { items: lists::waves(cluster, filter) },
+        ListKind::Ports => Document::Ports { items: ports::matrix(cluster, filter) },
+        ListKind::Packages => Document::Packages { items: lists::packages(cluster, filter) },
     };
     document.to_value()
 }

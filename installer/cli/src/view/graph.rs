@@ -215,6 +215,6 @@ fn to_json(graph: &Graph) -> String {
         from: &graph.vertices[*from].id,
         needs: &graph.vertices[*to].id,
     };
-    let fields = json::Graph { vertices: &graph.vertices, edges: graph.edges.iter().map(edge).collect() };
-    json_text(&Document::Graph(fields).to_value())
+    let edges = graph.edges.iter().map(edge).collect();
+    json_text(&Document::Graph { vertices: &graph.vertices, edges }.to_value())
 }

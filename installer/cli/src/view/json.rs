@@ -8,16 +8,24 @@ mod results;
 mod runs;
 mod status;
 
+use std::collections::BTreeSet;
+
+use castrum_config::document;
 use castrum_engine::ops::{
-    AdminCert, BundleInfo, LogLine, PackageDetails, PackageInfo, PushedImage, StoredImage, SupportBundle,
-    VolumeInfo,
+    AdminCert, BundleInfo, LogLine, PackageDetails, PackageInfo, PowerAction, PushedImage, StoredImage,
+    SupportBundle, VolumeInfo,
 };
+use castrum_model::names::{NodeName, ResourcePath};
+use castrum_planner::recover;
 use castrum_planner::software::ReleaseInfo;
+use castrum_provider::conformance::CheckReport;
+use castrum_provider::{PowerState, StageTime};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::events::RunInfo;
+use super::graph::Vertex;
 use super::style;
 
 pub use lists::*;
@@ -42,29 +50,29 @@ pub enum Document<'a> {
     /// `preflight`.
     Preflight(Preflight<'a>),
     /// `get nodes`.
-    Nodes(List<Node<'a>>),
+    Nodes { items: Vec<Node<'a>> },
     /// `get components`.
-    Components(List<Component<'a>>),
+    Components { items: Vec<Component<'a>> },
     /// `get resources`.
-    Resources(List<Resource<'a>>),
+    Resources { items: Vec<Resource<'a>> },
     /// `get checks`.
-    Checks(List<Check<'a>>),
+    Checks { items: Vec<Check<'a>> },
     /// `get firewall`.
-    Firewall(List<RequiredRule<'a>>),
+    Firewall { items: Vec<RequiredRule<'a>> },
     /// `get waves`.
-    Waves(List<Wave<'a>>),
+    Waves { items: Vec<Wave<'a>> },
     /// `get ports`.
-    Ports(List<ListeningPort<'a>>),
+    Ports { items: Vec<ListeningPort<'a>> },
     /// `get packages`.
-    Packages(List<PinnedPackage<'a>>),
+    Packages { items: Vec<PinnedPackage<'a>> },
     /// The `backup` commands.
-    Backups(Backups<'a>),
+    Backups { store: &'a str, items: Vec<ListedBackup<'a>> },
     /// `provider list`.
-    Providers(Providers<'a>),
+    Providers { providers: Vec<Provider<'a>> },
     /// `keys list`.
     Keys(Keys<'a>),
     /// `logs`.
-    Logs(List<&'a LogLine>),
+    Logs { items: &'a [LogLine] },
     /// `package describe`.
     Package(&'a PackageDetails),
     /// `run waits`.
@@ -72,31 +80,31 @@ pub enum Document<'a> {
     /// `run timeline`.
     Timeline(Timeline<'a>),
     /// `run list`.
-    Runs(List<RunInfo<'a>>),
+    Runs { items: &'a [RunInfo<'a>] },
     /// `watch`.
     Watch(WatchReport<'a>),
     /// `upgrade --check`.
     Upgrade(Upgrade<'a>),
     /// `plan`, and the dry run of a command that has a plan.
     Plan(Plan<'a>),
-    /// The dry run of a command that has no plan.
-    DryRun(DryRun<'a>),
+    /// The dry run of a command that has no plan, with the resources that it would delete.
+    DryRun { removals: &'a BTreeSet<ResourcePath> },
     /// `graph`.
-    Graph(Graph<'a>),
+    Graph { vertices: &'a [Vertex], edges: Vec<Edge<'a>> },
     /// `image build`.
     Image(BuiltImage<'a>),
-    /// `state recover`.
-    Recover(Recovery<'a>),
+    /// `state recover`. `keyring` is `present` or `missing`.
+    Recover { keyring: &'a str, findings: &'a [recover::Finding] },
     /// A change that has no plan and no events.
-    Result(CommandResult),
+    Result { changed: bool },
     /// `keys admin-cert`.
     AdminCert(&'a AdminCert),
     /// The `bundle` commands.
     Bundle(&'a BundleInfo),
     /// `image list` and `image delete`.
-    Images(List<&'a StoredImage>),
+    Images { items: &'a [StoredImage] },
     /// `volume list`.
-    Volumes(List<&'a VolumeInfo>),
+    Volumes { items: &'a [VolumeInfo] },
     /// `image push`.
     PushedImage(&'a PushedImage),
     /// `support-bundle`.
@@ -104,31 +112,31 @@ pub enum Document<'a> {
     /// `explain`.
     Explain(FieldHelp<'a>),
     /// `wait-for`.
-    WaitFor(MetCondition<'a>),
+    WaitFor { condition: &'a str, met: bool },
     /// `kubeconfig`.
     Kubeconfig(WrittenKubeconfig<'a>),
     /// `node power`.
-    Power(Power<'a>),
+    Power { node: &'a NodeName, action: PowerAction, before: PowerState, power: PowerState },
     /// `node console`.
-    Console(Console<'a>),
+    Console { node: &'a NodeName, stages: &'a [StageTime], lines: &'a [String] },
     /// `node console --follow`.
-    ConsoleLine(ConsoleLine<'a>),
+    ConsoleLine { node: &'a NodeName, line: &'a str },
     /// `node replace --cancel`.
-    Cancellation(Cancellation<'a>),
+    Cancellation { node: &'a NodeName, cancelled: bool },
     /// `package search`.
-    Charts(List<&'a PackageInfo>),
+    Charts { items: &'a [PackageInfo] },
     /// `package list`.
-    Releases(List<&'a ReleaseInfo>),
+    Releases { items: &'a [ReleaseInfo] },
     /// `package password`.
-    Password(Password<'a>),
+    Password { name: &'a str, password: &'a str },
     /// `provider check`.
-    ProviderCheck(ProviderCheck<'a>),
+    ProviderCheck { provider: &'a str, checks: &'a [CheckReport], cleanup_error: Option<&'a String> },
     /// `version`.
-    Version(Version<'a>),
+    Version { version: &'a str },
     /// `ui`.
-    Ui(Dashboard<'a>),
-    /// `validate`.
-    Validation(Validation<'a>),
+    Ui { url: &'a str },
+    /// `validate`. `left_out` is the number of further findings.
+    Validation { file: &'a str, valid: bool, findings: &'a [document::Finding], left_out: usize },
     /// An error, on standard error.
     Error(ErrorReport<'a>),
 }
@@ -151,12 +159,6 @@ impl Document<'_> {
         serde_json::to_value(Versioned { format_version: FORMAT_VERSION, document: self })
             .expect("a document is plain data")
     }
-}
-
-#[derive(Serialize, JsonSchema, derive_more::From)]
-#[schemars(inline)]
-pub struct List<T> {
-    pub items: Vec<T>,
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::ClusterView;
-use super::json::{self, Document};
+use super::json::Document;
 use super::style::Text;
 
 /// The end of the systemd journal of one component on one node.
@@ -69,5 +69,5 @@ pub(crate) fn collected_text(lines: &[LogLine]) -> String {
 
 /// Unlike the text, the JSON keeps control characters. Printing it escapes them.
 pub(crate) fn collected_json(lines: &[LogLine]) -> Value {
-    Document::Logs(json::List { items: lines.iter().collect() }).to_raw_value()
+    Document::Logs { items: lines }.to_raw_value()
 }

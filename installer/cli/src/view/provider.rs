@@ -41,7 +41,7 @@ pub fn listed_json(listed: &[ProviderInfo]) -> Value {
         capabilities: provider.capabilities.as_ref().ok(),
         failure: provider.capabilities.as_ref().err(),
     });
-    Document::Providers(json::Providers { providers: providers.collect() }).to_value()
+    Document::Providers { providers: providers.collect() }.to_value()
 }
 
 /// Formats one conformance check, followed by the reason if it failed or was skipped.

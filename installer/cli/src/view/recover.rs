@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Opts;
 use super::blocked::failure_section;
-use super::json::{self, Document};
+use super::json::Document;
 use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 
@@ -54,8 +54,7 @@ fn summary(findings: &[Finding]) -> String {
 }
 
 pub fn findings_json(findings: &[Finding], keyring: bool) -> Value {
-    let fields = json::Recovery { keyring: if keyring { "present" } else { "missing" }, findings };
-    Document::Recover(fields).to_value()
+    Document::Recover { keyring: if keyring { "present" } else { "missing" }, findings }.to_value()
 }
 
 /// Renders the result of installing the new keyring's keys on the nodes. `done`: all nodes have them.

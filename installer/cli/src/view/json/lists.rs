@@ -100,12 +100,6 @@ pub enum ListedBackup<'a> {
 }
 
 #[derive(Serialize, JsonSchema)]
-pub struct Backups<'a> {
-    pub store: &'a str,
-    pub items: Vec<ListedBackup<'a>>,
-}
-
-#[derive(Serialize, JsonSchema)]
 pub struct Provider<'a> {
     pub name: &'a str,
     /// Null for a built-in provider.
@@ -113,11 +107,6 @@ pub struct Provider<'a> {
     pub version: Option<&'a str>,
     pub capabilities: Option<&'a Capabilities>,
     pub failure: Option<&'a Failure>,
-}
-
-#[derive(Serialize, JsonSchema)]
-pub struct Providers<'a> {
-    pub providers: Vec<Provider<'a>>,
 }
 
 /// A certificate authority, with the other keys of its generation.
