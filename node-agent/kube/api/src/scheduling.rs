@@ -190,11 +190,9 @@ impl<'a> Cluster<'a> {
         let is_in_scope = if listed.is_empty() && term.namespace_selector.is_none() {
             namespace(&owner.metadata) == home
         } else {
+            let home_labels = self.namespaces.get(home);
             listed.iter().any(|listed| listed == home)
-                || self
-                    .namespaces
-                    .get(home)
-                    .is_some_and(|labels| selects(term.namespace_selector.as_ref(), labels))
+                || home_labels.is_some_and(|labels| selects(term.namespace_selector.as_ref(), labels))
         };
         is_in_scope && selects(term.label_selector.as_ref(), labels(&subject.metadata))
     }
@@ -289,11 +287,8 @@ fn anti_affinity_terms(pod: &Pod) -> Option<&Vec<PodAffinityTerm>> {
 
 fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, Option<&String>)> {
     let containers = pod.spec.iter().flat_map(|spec| {
-        spec.init_containers
-            .iter()
-            .flatten()
-            .filter(|container| is_sidecar(container))
-            .chain(&spec.containers)
+        let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
+        sidecars.chain(&spec.containers)
     });
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     ports.filter_map(|port| Some((port.host_port?, port.protocol.as_ref())))
@@ -326,12 +321,9 @@ pub fn matches_selector(selector: &NodeSelector, node: &Node) -> bool {
     let holds = |rule: &NodeSelectorRequirement, value| meets(&rule.operator, rule.values.as_deref(), value);
     selector.node_selector_terms.iter().any(|term| {
         let is_empty = term.match_expressions.iter().chain(&term.match_fields).all(Vec::is_empty);
+        let mut expressions = term.match_expressions.iter().flatten();
         !is_empty
-            && term
-                .match_expressions
-                .iter()
-                .flatten()
-                .all(|rule| holds(rule, labels(&node.metadata).get(&rule.key)))
+            && expressions.all(|rule| holds(rule, labels(&node.metadata).get(&rule.key)))
             && term.match_fields.iter().flatten().all(|rule| holds(rule, node.metadata.name.as_ref()))
     })
 }

@@ -115,11 +115,8 @@ fn plan<'a>(desired: &'a [Object], live: &'a [Object], owner_key: &str) -> Vec<(
         match live.iter().find(|live| live.is_same(object)) {
             _ if digest(object).is_none() => actions.push((Action::CreateIfMissing, object)),
             Some(live) if digest(live) == digest(object) => {
-                let has_labels = object
-                    .body
-                    .labels()
-                    .iter()
-                    .all(|(key, value)| live.body.labels().get(key) == Some(value));
+                let mut labels = object.body.labels().iter();
+                let has_labels = labels.all(|(key, value)| live.body.labels().get(key) == Some(value));
                 if !has_labels || !contains(&live.body.data, &object.body.data) {
                     actions.push((Action::Revert, object));
                 }
@@ -204,15 +201,10 @@ impl Applier {
             if action != Action::CreateIfMissing {
                 tracing::info!("{action:?} {object}");
             }
-            let resource = self
-                .resources
-                .get(&object.kind)
-                .with_context(|| format!("the API does not serve the {object}"))?;
-            match self
-                .execute(&action, object, resource)
-                .await
-                .with_context(|| format!("failed to write the {object}"))
-            {
+            let resource = self.resources.get(&object.kind);
+            let resource = resource.with_context(|| format!("the API does not serve the {object}"))?;
+            let written = self.execute(&action, object, resource).await;
+            match written.with_context(|| format!("failed to write the {object}")) {
                 Err(error) if action == Action::Revert => tracing::warn!("{}", describe(&error)),
                 result => outcome = outcome.and(result),
             }

@@ -48,21 +48,16 @@ fn cordon_patch(node: &Node, availability: Availability) -> Option<MergePatch> {
 
 /// Whether a drain must remove the pod. Static pods and those of a `DaemonSet` would come straight back.
 fn is_workload(pod: &Pod) -> bool {
-    let is_daemon = pod
-        .owner_references()
-        .iter()
-        .any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
+    let mut owners = pod.owner_references().iter();
+    let is_daemon = owners.any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
     !is_daemon && !pod.annotations().contains_key("kubernetes.io/config.mirror")
 }
 
 fn describe_long_grace_period(pod: &Pod) -> Option<String> {
     let seconds =
         pod.metadata.deletion_grace_period_seconds.filter(|seconds| *seconds > LONG_GRACE_SECONDS)?;
-    Some(format!(
-        "{}/{} is terminating, with a grace period of {seconds} s",
-        pod.namespace()?,
-        pod.name_any()
-    ))
+    let namespace = pod.namespace()?;
+    Some(format!("{namespace}/{} is terminating, with a grace period of {seconds} s", pod.name_any()))
 }
 
 /// Finds the Node of the node that Castrum calls `name`, and cordons or uncordons it.
@@ -126,11 +121,7 @@ async fn evict_all(client: &Client, pods: &[Pod], needs_leader: bool) -> Result<
     if pods.is_empty() {
         return Ok(None);
     }
-    if needs_leader
-        && !controller_manager_has_leader(client)
-            .await
-            .context("failed to read the controller manager's Lease")?
-    {
+    if needs_leader && !controller_manager_has_leader(client).await? {
         let cause = "the Lease kube-system/kube-controller-manager is not being renewed";
         return Ok(Some(format!("the controller manager has no leader: {cause}")));
     }
@@ -146,7 +137,7 @@ async fn controller_manager_has_leader(client: &Client) -> Result<bool> {
     let leases = Api::<Lease>::namespaced(client.clone(), "kube-system");
     let renewal = async || {
         let lease = leases.get_opt("kube-controller-manager").await;
-        lease.map(|lease| lease?.spec?.renew_time)
+        lease.map(|lease| lease?.spec?.renew_time).context("failed to read the controller manager's Lease")
     };
 
     // Without leader election, there may be no Lease.

@@ -122,10 +122,8 @@ impl Hosts {
     /// default backend would get.
     pub fn fallbacks(&self) -> Vec<Route> {
         let exposed = self.owners.iter().filter(|(host, owner)| {
-            [self.wildcard_owner(host), self.owners.get(ANY_HOST)]
-                .iter()
-                .flatten()
-                .any(|other| other != owner)
+            let wider = [self.wildcard_owner(host), self.owners.get(ANY_HOST)];
+            wider.iter().flatten().any(|other| other != owner)
         });
         let routes = exposed.cartesian_product(PUBLIC_ENTRY_POINTS);
         routes

@@ -274,10 +274,8 @@ impl Backends {
             return Err(format!("the Service {name} is an alias behind an alias: name its target instead"));
         }
         let Some(port) = backend.port(&wanted) else {
-            return Err(format!(
-                "the Service {name} has no TCP port {}: add it, or correct the route",
-                json!(wanted)
-            ));
+            let wanted = json!(wanted);
+            return Err(format!("the Service {name} has no TCP port {wanted}: add it, or correct the route"));
         };
         Ok(Target { backend, port })
     }

@@ -64,12 +64,9 @@ impl Certificate {
         // In the original text, Traefik's parser could find another leaf.
         let chain = ByteString(chain.iter().flat_map(to_pem).collect());
         let data = BTreeMap::from([("tls.crt".to_owned(), chain), ("tls.key".to_owned(), key.clone())]);
+        let served = Secret { metadata: identity(secret), data: Some(data.clone()), ..Secret::default() };
         Some(Self {
-            secret: Item::new(&Secret {
-                metadata: identity(secret),
-                data: Some(data.clone()),
-                ..Secret::default()
-            })?,
+            secret: Item::new(&served)?,
             namespace: secret.namespace()?,
             created: secret.creation_timestamp(),
             data,
@@ -218,10 +215,8 @@ impl Selection {
         let domain = wildcard.strip_prefix("*.")?;
         let has_wildcard =
             |rival: &String| self.owners.iter().any(|(name, owner)| owner == rival && name.starts_with('*'));
-        let covered = self
-            .owners
-            .iter()
-            .filter(|(name, _)| name.split_once('.').is_some_and(|(_, parent)| parent == domain));
+        let is_covered = |name: &str| name.split_once('.').is_some_and(|(_, parent)| parent == domain);
+        let covered = self.owners.iter().filter(|(name, _)| is_covered(name));
         covered.map(|(_, owner)| owner).find(|owner| *owner != namespace && has_wildcard(owner))
     }
 }

@@ -295,10 +295,8 @@ impl<'a> Reader<'a> {
             TLS_ANNOTATION,
         ];
         for key in self.options.keys().filter(|key| !known.contains(&key.as_str())) {
-            review.report(
-                Reason::SettingIgnored,
-                &format!("the annotation {key} has no effect on an Ingress: remove it"),
-            );
+            let note = format!("the annotation {key} has no effect on an Ingress: remove it");
+            review.report(Reason::SettingIgnored, &note);
         }
 
         for path in self.entries().iter().map(|entry| self.path(entry)) {

@@ -145,12 +145,8 @@ impl Admission {
         let namespaces: Namespaces = caches.namespaces.list()?.into_iter().collect();
         let ingresses = caches.ingresses.list()?;
         let gateways = Gateways::new(caches.classes.list_custom()?, caches.gateways.list_custom()?);
-        let http_routes: Vec<_> = caches
-            .http_routes
-            .list_custom()?
-            .into_iter()
-            .map(|route| Arc::new(gateways.attach(route, &namespaces)))
-            .collect();
+        let attach = |route| Arc::new(gateways.attach(route, &namespaces));
+        let http_routes: Vec<_> = caches.http_routes.list_custom()?.into_iter().map(attach).collect();
 
         let mut claims: Vec<_> = ingresses.iter().flat_map(|ingress| host_claims(ingress)).collect();
         claims.extend(http_routes.iter().flat_map(|route| route.host_claims()));
@@ -159,12 +155,8 @@ impl Admission {
             .filter(|(_, labels)| labels.get(SHARED_HOSTS_LABEL).is_some_and(|value| value == "true"));
         let sharing = sharing.map(|(name, _)| name.clone()).collect();
         let record = caches.record(RECORD_NAME)?;
-        let hosts = Hosts::assign(
-            recorded_owners(record.as_ref(), HOSTS_KEY),
-            &claims,
-            sharing,
-            grants.reserved_hosts,
-        );
+        let recorded = recorded_owners(record.as_ref(), HOSTS_KEY);
+        let hosts = Hosts::assign(recorded, &claims, sharing, grants.reserved_hosts);
 
         let mut certificates = Vec::new();
         let mut passwords = Vec::new();
@@ -176,17 +168,10 @@ impl Admission {
         }
 
         let backends = Backends::new(caches.services.list()?);
-        let references = References {
-            hosts: &hosts,
-            backends: &backends,
-            service_rules: backends.access_rules(),
-            middlewares: Middlewares::new(
-                caches.middlewares.list_custom()?,
-                passwords,
-                &backends,
-                &grants.auth_addresses,
-            ),
-        };
+        let declared = caches.middlewares.list_custom()?;
+        let middlewares = Middlewares::new(declared, passwords, &backends, &grants.auth_addresses);
+        let service_rules = backends.access_rules();
+        let references = References { hosts: &hosts, backends: &backends, service_rules, middlewares };
         let mut reviews: Vec<_> = gateways.reviews().collect();
         reviews.extend(ingresses.iter().map(|ingress| ingresses::review(ingress, &references)));
         reviews.extend(http_routes.iter().map(|route| gateway_api::routes::review(route, &references)));
@@ -200,11 +185,8 @@ impl Admission {
         let named: BTreeSet<_> = self.reviews.iter().flat_map(|review| &review.secrets).collect();
         let candidates =
             self.certificates.iter().filter(|certificate| named.contains(&certificate.secret.key));
-        Selection::new(
-            recorded_owners(self.record.as_ref(), CERTIFICATES_KEY),
-            candidates.cloned().collect(),
-            &self.hosts,
-        )
+        let recorded = recorded_owners(self.record.as_ref(), CERTIFICATES_KEY);
+        Selection::new(recorded, candidates.cloned().collect(), &self.hosts)
     }
 
     /// Gives Traefik its objects. Returns the work for the gateway that orders certificates.
@@ -277,12 +259,8 @@ pub async fn run(args: Args) -> Result<()> {
     let publish = async || {
         let admission = Admission::new(&caches, read_json(&args.grants)?)?;
         let selection = admission.select_certificates();
-        send_desired.send_replace(admission.publish(
-            &caches,
-            &selection,
-            &read_json(&args.https)?,
-            &collections,
-        )?);
+        let desired = admission.publish(&caches, &selection, &read_json(&args.https)?, &collections)?;
+        send_desired.send_replace(desired);
 
         send_outcome.send_replace(Some(Arc::new(admission.into_outcome(&caches, selection)?)));
         writer.trigger().notify_one();

@@ -206,27 +206,19 @@ impl Outcome {
             tracing::warn!("failed to write the built-in GatewayClass or Gateway: {}", describe(&error));
         }
 
-        let facts = status::Facts {
-            reviews: &self.reviews,
-            addresses,
-            certificate_problems: &self.certificate_problems,
-        };
-        for review in &self.reviews {
+        let certificate_problems = &self.certificate_problems;
+        let facts = status::Facts { reviews, addresses, certificate_problems };
+        for review in reviews {
             match &review.source {
                 Source::Ingress(ingress) => {
                     // external-dns must not publish a host that is not served.
                     let addresses = if review.is_served() { addresses } else { &[] };
-                    report(events, &**ingress, review, publish_addresses(client, ingress, addresses).await)
-                        .await;
+                    let written = publish_addresses(client, ingress, addresses).await;
+                    report(events, &**ingress, review, written).await;
                 }
                 Source::HttpRoute(attached) => {
-                    report(
-                        events,
-                        &*attached.route,
-                        review,
-                        status::write_route(client, attached, review).await,
-                    )
-                    .await;
+                    let written = status::write_route(client, attached, review).await;
+                    report(events, &*attached.route, review, written).await;
                 }
                 Source::Gateway(gateway) => {
                     report(events, &**gateway, review, facts.write_gateway(client, gateway).await).await;

@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
 use crate::nft::Monitor;
-use crate::peers::{self, Peers, Subscription};
+use crate::peers::{self, PORT, Peers, Subscription};
 
 const TABLE: &str = "castrum-firewall";
 /// The rules that admit the last known peers. `chains.nft` includes the file, also at boot.
@@ -103,10 +103,7 @@ pub async fn run(args: Args) -> Result<()> {
         let rules = subscription
             .with_lists(|lists| if lists.is_empty() { saved.clone() } else { Some(rules(lists)) });
         let rules = rules.with_context(|| {
-            format!(
-                "no master has sent the nodes' addresses; check that its port {}/tcp is open",
-                peers::PORT
-            )
+            format!("no master has sent the nodes' addresses; check that its port {PORT}/tcp is open")
         })?;
         if saved.as_ref() != Some(&rules) {
             tables.loaded = None;

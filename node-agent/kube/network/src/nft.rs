@@ -92,12 +92,8 @@ impl Ruleset {
     }
 
     fn new_chain(&self, name: &str) -> Chain<'static> {
-        Chain {
-            family: self.family,
-            table: self.table.into(),
-            name: name.to_owned().into(),
-            ..Chain::default()
-        }
+        let name = name.to_owned().into();
+        Chain { family: self.family, table: self.table.into(), name, ..Chain::default() }
     }
 
     /// One transaction that replaces the whole table.

@@ -101,12 +101,8 @@ pub(crate) struct Subscription<'a> {
 
 impl<'a> Subscription<'a> {
     pub fn new(args: &'a PeerArgs, changed: Arc<Notify>) -> Result<Self> {
-        Ok(Self {
-            own_file: &args.peers,
-            connector: args.tls.connector()?,
-            changed,
-            lists: RefCell::default(),
-        })
+        let connector = args.tls.connector()?;
+        Ok(Self { own_file: &args.peers, connector, changed, lists: RefCell::default() })
     }
 
     /// Calls `read` with the current lists. There are none while no master is reachable.

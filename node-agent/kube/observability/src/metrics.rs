@@ -8,6 +8,7 @@ use anyhow::Result;
 use axum::Router;
 use castrum_kube_api::backups::{BackupStatus, DATA_KEY, STATUS_CONFIG_MAP};
 use castrum_kube_api::https::{self, HostProblem};
+use castrum_kube_api::pods::container_statuses;
 use castrum_kube_api::quantity::parse_bytes;
 use castrum_kube_api::records::recorded;
 use castrum_kube_api::volumes::Volume;
@@ -25,9 +26,7 @@ const MAX_LABEL_CHARS: usize = 1000;
 
 /// One line in the text format of Prometheus. Most pods have no restarts, and need no series.
 fn restarts(pod: &Pod) -> Option<String> {
-    let status = pod.status.as_ref()?;
-    let containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-    let count: i64 = containers.map(|container| i64::from(container.restart_count)).sum();
+    let count: i64 = container_statuses(pod).map(|container| i64::from(container.restart_count)).sum();
     let labels = format!(r#"namespace="{}",pod="{}""#, pod.namespace()?, pod.name_any());
     (count > 0).then(|| format!("castrum_pod_restarts_total{{{labels}}} {count}\n"))
 }

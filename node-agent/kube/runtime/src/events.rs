@@ -41,13 +41,10 @@ impl Warnings {
             note: Some(note),
             secondary: None,
         };
+        let name = object.name_any();
         match self.recorder.publish(&event, &object.object_ref(&())).await {
             Ok(()) => drop(self.sent.borrow_mut().insert(key, Instant::now())),
-            Err(error) => tracing::warn!(
-                "failed to record an event for {}: {}",
-                object.name_any(),
-                describe(&error.into())
-            ),
+            Err(error) => tracing::warn!("failed to record an event for {name}: {}", describe(&error.into())),
         }
     }
 }

@@ -167,10 +167,8 @@ impl Gateways {
                 match entry_point(gateway, listener).and_then(|_| listener_secrets(gateway, listener)) {
                     Ok(secrets) => review.secrets.extend(secrets),
                     Err(Rejection { message, .. }) => {
-                        review.report(
-                            Reason::RuleRefused,
-                            &format!("the listener {}: {message}", listener.name),
-                        );
+                        let note = format!("the listener {}: {message}", listener.name);
+                        review.report(Reason::RuleRefused, &note);
                     }
                 }
             }

@@ -53,11 +53,8 @@ pub fn translate(
 /// The result is null without changes, because Traefik refuses an empty Middleware.
 fn headers(field: &str, modifier: &HeaderModifier) -> Value {
     let removed = modifier.remove.iter().map(|name| (name.to_lowercase(), ""));
-    let set = modifier
-        .add
-        .iter()
-        .chain(&modifier.set)
-        .map(|header| (header.name.to_lowercase(), header.value.as_str()));
+    let written = modifier.add.iter().chain(&modifier.set);
+    let set = written.map(|header| (header.name.to_lowercase(), header.value.as_str()));
 
     let changes: BTreeMap<_, _> = removed.chain(set).collect();
     if changes.is_empty() { Value::Null } else { json!({ "headers": { field: changes } }) }

@@ -36,11 +36,8 @@ pub fn review(attached: &Arc<AttachedRoute>, references: &References<'_>) -> Rev
         return review;
     }
 
-    let bindings: Vec<_> = attached
-        .bindings
-        .iter()
-        .filter(|binding| review.check_host(&binding.host, references.hosts))
-        .collect();
+    let mut bindings: Vec<_> = attached.bindings.iter().collect();
+    bindings.retain(|binding| review.check_host(&binding.host, references.hosts));
     for binding in &bindings {
         review
             .hosts_with_secret
@@ -64,10 +61,8 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn add_rule(&self, review: &mut Review, rule: &Rule) {
         if rule.timeouts.is_some() || rule.retry.is_some() || rule.session_persistence.is_some() {
-            review.report(
-                Reason::SettingIgnored,
-                "`timeouts`, `retry` and `sessionPersistence` have no effect: remove them",
-            );
+            let note = "`timeouts`, `retry` and `sessionPersistence` have no effect: remove them";
+            review.report(Reason::SettingIgnored, note);
         }
 
         let mut services = Vec::new();
@@ -99,11 +94,8 @@ impl Reader<'_> {
                 target.name
             ));
         }
-        self.references.backends.resolve(
-            namespace,
-            &target.name,
-            &IntOrString::Int(target.port.unwrap_or_default()),
-        )
+        let port = IntOrString::Int(target.port.unwrap_or_default());
+        self.references.backends.resolve(namespace, &target.name, &port)
     }
 
     fn admit(&self, namespace: &str, rule: &Rule, matched: &Match) -> Result<Vec<Middleware>, Problem> {

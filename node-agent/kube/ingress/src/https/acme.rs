@@ -111,12 +111,9 @@ impl Session<'_> {
             return Ok(builder.from_credentials(serde_json::from_slice(&stored.0)?).await?);
         }
 
-        let contact = format!("mailto:{email}");
-        let request = NewAccount {
-            contact: &[contact.as_str()],
-            terms_of_service_agreed: true,
-            only_return_existing: false,
-        };
+        let address = format!("mailto:{email}");
+        let contact = &[address.as_str()];
+        let request = NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
         let (account, credentials) = builder.create(&request, server.clone(), None).await?;
         self.store(name, "Opaque", json!({ ACCOUNT_KEY: serde_json::to_string(&credentials)? })).await?;
         Ok(account)

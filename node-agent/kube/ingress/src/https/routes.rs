@@ -136,11 +136,8 @@ impl Additions {
 
         let redirect = |route: &Route| {
             let forward = Forward { redirects_to_https: true, ..route.forward()?.clone() };
-            Some(Route {
-                entry_point: HTTP.to_owned(),
-                action: Action::Forward(Arc::new(forward)),
-                ..route.clone()
-            })
+            let action = Action::Forward(Arc::new(forward));
+            Some(Route { entry_point: HTTP.to_owned(), action, ..route.clone() })
         };
         secure_routes(review)
             .filter(|route| self.secured.contains(&route.host))

@@ -39,13 +39,11 @@ impl Budget {
         let Host { name, namespace, .. } = host;
         let failures = Self::new(format!("failures/{name}"), 5, 15);
         if host.issued.is_some() {
-            [
-                failures,
-                Self::new(format!("renewals/{namespace}"), 100, 3),
-                Self::new("renewals".into(), 180, 1),
-            ]
+            let renewals = Self::new(format!("renewals/{namespace}"), 100, 3);
+            [failures, renewals, Self::new("renewals".into(), 180, 1)]
         } else {
-            [failures, Self::new(format!("orders/{namespace}"), 20, 6), Self::new("orders".into(), 100, 2)]
+            let orders = Self::new(format!("orders/{namespace}"), 20, 6);
+            [failures, orders, Self::new("orders".into(), 100, 2)]
         }
     }
 

@@ -81,10 +81,8 @@ fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Set
 
     let Some(spec) = &service.spec else { return allocation };
     if spec.load_balancer_ip.as_ref().is_some_and(|address| !address.is_empty()) {
-        warn(
-            "Unsupported",
-            "`loadBalancerIP` has no effect: install the add-on metallb to choose an address".to_owned(),
-        );
+        let note = "`loadBalancerIP` has no effect: install the add-on metallb to choose an address";
+        warn("Unsupported", note.to_owned());
     }
     allocation
 }

@@ -44,15 +44,10 @@ pub async fn delete_stale(
         String::from_utf8_lossy(&listed.stdout).lines().filter_map(Flow::parse).collect();
     for Flow { destination, backend } in flows {
         if !endpoints.contains(&backend) && is_forwarded(destination) {
+            let destination = destination.to_string();
+            let backend = backend.to_string();
             // The exit code is 1 if the flow has just expired.
-            conntrack(&[
-                "--delete",
-                "--orig-dst",
-                &destination.to_string(),
-                "--reply-src",
-                &backend.to_string(),
-            ])
-            .await?;
+            conntrack(&["--delete", "--orig-dst", &destination, "--reply-src", &backend]).await?;
         }
     }
     Ok(())

@@ -108,15 +108,16 @@ pub(super) fn restore_plugins(source: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The file that containerd uses instead of Castrum's, because its name sorts first.
-pub fn overriding_file() -> Option<PathBuf> {
+/// Names the file that containerd uses instead of Castrum's, because its name sorts first, and the next step.
+pub fn describe_override() -> Option<String> {
     let is_config = |path: &PathBuf| {
         path.extension()
             .is_some_and(|extension| ["conf", "conflist", "json"].iter().any(|known| extension == *known))
     };
     let first =
         fs::read_dir(CONFIG_DIRECTORY).ok()?.flatten().map(|entry| entry.path()).filter(is_config).min();
-    first.filter(|path| !path.ends_with(FILE))
+    let other = first.filter(|path| !path.ends_with(FILE))?;
+    Some(format!("{} overrides Castrum's pod network; remove it if it is a leftover", other.display()))
 }
 
 #[cfg(test)]

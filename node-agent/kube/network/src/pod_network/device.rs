@@ -110,12 +110,9 @@ async fn ensure_link(netlink: &Handle, local: Ipv4Addr, mtu: u32) -> Result<u32>
 }
 
 pub async fn find(netlink: &Handle, name: &str) -> Result<Option<LinkMessage>> {
+    let is_missing = |error: std::io::Error| Errno::from_io_error(&error) == Some(Errno::NODEV);
     match netlink.link().dump().match_name(name).execute().try_next().await {
-        Err(rtnetlink::Error::NetlinkError(error))
-            if Errno::from_io_error(&error.to_io()) == Some(Errno::NODEV) =>
-        {
-            Ok(None)
-        }
+        Err(rtnetlink::Error::NetlinkError(error)) if is_missing(error.to_io()) => Ok(None),
         found => Ok(found?),
     }
 }

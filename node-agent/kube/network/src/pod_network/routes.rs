@@ -76,11 +76,9 @@ pub async fn restore_pod_routes(netlink: &Handle, attachments: &[Attachment]) ->
     for attachment in attachments {
         let Some((name, address)) = attachment.host_interface().zip(attachment.address()) else { continue };
         let Some(link) = device::find(netlink, &name).await? else { continue };
+        let route = Entry::Route { destination: address.into(), gateway: None };
         // This fails if the route exists, or if the pod has just ended.
-        if add(netlink, link.header.index, &Entry::Route { destination: address.into(), gateway: None })
-            .await
-            .is_ok()
-        {
+        if add(netlink, link.header.index, &route).await.is_ok() {
             tracing::info!("restored the route to the pod at {address}");
         }
     }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use castrum_kube_api::pods::is_live;
 use castrum_kube_runtime::api::{Protocol, SYSTEM_NAMESPACE};
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Pod;
@@ -35,20 +36,17 @@ impl Endpoint {
     pub fn from_pod(pod: &Pod) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
         let status = pod.status.as_ref()?;
-        if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
-        {
+        if spec.host_network == Some(true) || !is_live(pod) {
             return None;
         }
 
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-        let named_ports =
-            containers.flat_map(|container| container.ports.iter().flatten()).filter_map(|port| {
-                let number = port.container_port.try_into().ok()?;
-                Some((
-                    port.name.clone()?,
-                    Ports::new(Protocol::from_field(port.protocol.as_deref()), number..=number),
-                ))
-            });
+        let ports = containers.flat_map(|container| container.ports.iter().flatten());
+        let named_ports = ports.filter_map(|port| {
+            let number = port.container_port.try_into().ok()?;
+            let protocol = Protocol::from_field(port.protocol.as_deref());
+            Some((port.name.clone()?, Ports::new(protocol, number..=number)))
+        });
 
         Some(Self {
             uid: pod.uid()?,
@@ -176,11 +174,8 @@ impl Policy {
             rules.insert(Direction::Egress, egress.collect());
         }
 
-        Some(Self {
-            namespace: policy.namespace()?,
-            pods: selector(&spec.pod_selector.clone().unwrap_or_default())?,
-            rules,
-        })
+        let pods = selector(&spec.pod_selector.clone().unwrap_or_default())?;
+        Some(Self { namespace: policy.namespace()?, pods, rules })
     }
 }
 

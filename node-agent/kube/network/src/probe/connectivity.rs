@@ -36,23 +36,15 @@ pub async fn check_node(address: Ipv4Addr) -> Result<()> {
             from_node.with_context(|| format!("CoreDNS does not answer at {DNS_ADDRESS}"))?;
             let symptom =
                 format!("a pod cannot reach cluster DNS at {DNS_ADDRESS}, although its node can ({error})");
-            return Err(diagnose(
-                &symptom,
-                &[NfHook::Input],
-                "check that the node's firewall accepts DNS from pods",
-            )
-            .await);
+            let advice = "check that the node's firewall accepts DNS from pods";
+            return Err(diagnose(&symptom, &[NfHook::Input], advice).await);
         }
     };
 
     if let Err(error) = pod.connect(service, SERVICE_PORT).await {
         let symptom = format!("a pod cannot reach the Service at {service} ({error})");
-        return Err(diagnose(
-            &symptom,
-            &[NfHook::Forward],
-            "check kube-proxy, and that the node's firewall forwards pod traffic",
-        )
-        .await);
+        let advice = "check kube-proxy, and that the node's firewall forwards pod traffic";
+        return Err(diagnose(&symptom, &[NfHook::Forward], advice).await);
     }
     Ok(())
 }
@@ -159,11 +151,8 @@ fn is_routable(address: &IpAddr) -> bool {
 
 /// Names the settings of the node that can cause `symptom`, for packets that pass the netfilter `hooks`.
 async fn diagnose(symptom: &str, hooks: &[NfHook], advice: &str) -> anyhow::Error {
-    if let Some(file) = cni::overriding_file() {
-        return anyhow!(
-            "{symptom}: {} overrides Castrum's pod network; remove it if it is a leftover",
-            file.display()
-        );
+    if let Some(cause) = cni::describe_override() {
+        return anyhow!("{symptom}: {cause}");
     }
 
     let forwarding = std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward").unwrap_or_default();
@@ -178,10 +167,8 @@ async fn diagnose(symptom: &str, hooks: &[NfHook], advice: &str) -> anyhow::Erro
     if chains.is_empty() {
         anyhow!("{symptom}: {advice}")
     } else {
-        anyhow!(
-            "{symptom}: {}; let the firewall accept and forward the traffic of pods and nodes",
-            chains.join(", and ")
-        )
+        let chains = chains.join(", and ");
+        anyhow!("{symptom}: {chains}; let the firewall accept and forward the traffic of pods and nodes")
     }
 }
 

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, anyhow};
-use castrum_kube_api::pods::is_ready;
+use castrum_kube_api::pods::{is_ready, node_name, phase};
 use castrum_kube_runtime::api::{delete_object, ignore_race};
 use castrum_kube_runtime::controller::list_with;
 use castrum_kube_runtime::status::last_change;
@@ -164,11 +164,10 @@ impl ProbePods {
         }
         let Some(address) = ready_address(&pod) else {
             // The controller manager waits up to 15 minutes before it replaces a pod that was evicted repeatedly.
-            if pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Failed")) {
+            if phase(&pod) == "Failed" {
                 self.replace(&pod).await?;
             }
-            let is_scheduled = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
-            let state = if is_scheduled { "has not started" } else { "waits for the scheduler" };
+            let state = if node_name(&pod).is_some() { "has not started" } else { "waits for the scheduler" };
             return Err(self.explain(&pod, format!("the new pod {NAMESPACE}/{name} {state}")).await);
         };
 
@@ -224,14 +223,8 @@ impl ProbePods {
         };
 
         // The file comes before the event, because the node agent shortens long messages.
-        let state = match cni::overriding_file() {
-            Some(file) => format!(
-                "{state}, and {} overrides Castrum's pod network; remove it if it is a leftover",
-                file.display()
-            ),
-            None => state,
-        };
-        anyhow!("{state}: {reason}: {message}").into()
+        let overridden = cni::describe_override().map_or_default(|cause| format!(", and {cause}"));
+        anyhow!("{state}{overridden}: {reason}: {message}").into()
     }
 }
 

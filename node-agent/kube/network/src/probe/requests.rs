@@ -28,16 +28,11 @@ pub struct Requests {
 
 impl Requests {
     pub fn watch(controller: &Controller, client: &Client) -> Self {
-        let current = controller.watch(
-            Api::namespaced(client.clone(), NAMESPACE),
-            PROBE_REQUEST_LABEL,
-            |lease: &Lease| {
-                Some(Request {
-                    id: lease.labels().get(PROBE_REQUEST_LABEL)?.clone(),
-                    lease: lease.object_ref(&()),
-                })
-            },
-        );
+        let leases = Api::<Lease>::namespaced(client.clone(), NAMESPACE);
+        let current = controller.watch(leases, PROBE_REQUEST_LABEL, |lease| {
+            let id = lease.labels().get(PROBE_REQUEST_LABEL)?.clone();
+            Some(Request { id, lease: lease.object_ref(&()) })
+        });
         Self { current, answered: None, events: Api::namespaced(client.clone(), NAMESPACE) }
     }
 

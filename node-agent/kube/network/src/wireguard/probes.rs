@@ -209,17 +209,14 @@ impl State {
     fn paths(&self) -> BTreeMap<NodeName, Path> {
         let callers = self.nodes.iter().filter_map(|(name, address)| {
             let mtu = Some(self.callers.get(address)?.1.clamp(MIN_MTU.min(self.device_mtu), self.device_mtu));
-            Some((
-                name.clone(),
-                Path { answers: self.hears(*address), fault: None, mtu, reachable: BTreeSet::new() },
-            ))
+            let path = Path { answers: self.hears(*address), fault: None, mtu, reachable: BTreeSet::new() };
+            Some((name.clone(), path))
         });
         let targets = self.targets.iter().map(|(name, target)| {
             let reachable = target.reachable.clone();
-            (
-                name.clone(),
-                Path { answers: target.answers(), fault: target.fault(), mtu: target.mtu(), reachable },
-            )
+            let path =
+                Path { answers: target.answers(), fault: target.fault(), mtu: target.mtu(), reachable };
+            (name.clone(), path)
         });
         callers.chain(targets).collect()
     }
@@ -230,11 +227,8 @@ impl State {
         match message {
             Message::Ping { sent_us, mtu } => {
                 self.callers.extend(mtu.map(|mtu| (from, (Instant::now(), mtu))));
-                Some(Message::Pong {
-                    sent_us,
-                    serial: self.serial,
-                    unreachable_nodes: self.unreachable_nodes.clone(),
-                })
+                let unreachable_nodes = self.unreachable_nodes.clone();
+                Some(Message::Pong { sent_us, serial: self.serial, unreachable_nodes })
             }
             Message::Pong { sent_us, serial, unreachable_nodes } => {
                 let target = target?;

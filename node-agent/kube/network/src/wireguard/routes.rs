@@ -157,11 +157,8 @@ fn desired_rules(pod_cidr: Ipv4Net) -> Vec<RuleMessage> {
         [RuleAttribute::SourcePortRange(ports), RuleAttribute::DestinationPortRange(ports)].map(|port| {
             // `lo` matches the node's own packets, and not those of pods.
             let own = RuleAttribute::IifName("lo".to_owned());
-            rule(
-                priority,
-                RuleAction::Goto,
-                vec![own, RuleAttribute::IpProtocol(protocol), port, RuleAttribute::Goto(END)],
-            )
+            let attributes = vec![own, RuleAttribute::IpProtocol(protocol), port, RuleAttribute::Goto(END)];
+            rule(priority, RuleAction::Goto, attributes)
         })
     };
 

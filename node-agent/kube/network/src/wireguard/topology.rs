@@ -79,11 +79,8 @@ impl Topology {
             let destinations: Vec<_> = pods.into_iter().chain([(node.address.into(), kind)]).collect();
 
             // A node without a key also gets routes, so that its packets are dropped instead of sent in clear text.
-            topology.routes.extend(destinations.iter().map(|&(destination, kind)| Route {
-                destination,
-                kind,
-                mtu,
-            }));
+            let routes = destinations.iter().map(|&(destination, kind)| Route { destination, kind, mtu });
+            topology.routes.extend(routes);
             let Some(key) = node.key.as_ref().and(hop.key.clone()) else { continue };
             let peer = topology.peers.entry(key).or_insert_with(|| DirectPeer {
                 name: hop_name.clone(),

@@ -58,11 +58,8 @@ struct Metadata {
 }
 
 pub fn routes(client: &Client, options: Options) -> Result<Router> {
-    let sources = Sources {
-        client: client.clone(),
-        prometheus: Prometheus::new(options.prometheus)?,
-        ingress_nodes: options.ingress_nodes,
-    };
+    let prometheus = Prometheus::new(options.prometheus)?;
+    let sources = Sources { client: client.clone(), prometheus, ingress_nodes: options.ingress_nodes };
 
     let mut router = Router::new();
     for (resource, handler) in [(ROUTES, get(list_routes)), (VOLUMES, get(list_volumes))] {

@@ -80,8 +80,8 @@ impl Search {
                 }
             }
             if is_late() {
-                newest
-                    .warn(&format!("the search ran out of time, so lines may be missing; {}", self.advice()));
+                let advice = self.advice();
+                newest.warn(&format!("the search ran out of time, so lines may be missing; {advice}"));
                 break;
             }
         }
@@ -113,12 +113,8 @@ impl Search {
                 && metadata.is_file()
             {
                 let modified = Timestamp::try_from(metadata.modified()?).unwrap_or(Timestamp::MAX);
-                files.push(LogFile {
-                    path: entry.path(),
-                    node: (*node).to_owned(),
-                    source: source.join("/"),
-                    modified,
-                });
+                let node = (*node).to_owned();
+                files.push(LogFile { path: entry.path(), node, source: source.join("/"), modified });
             }
         }
         Ok(())

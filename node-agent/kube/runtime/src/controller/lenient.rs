@@ -30,10 +30,8 @@ impl<K: Resource<DynamicType = ()>> Lenient<K> {
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Lenient<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut value = Value::deserialize(deserializer)?;
-        let metadata = value
-            .get_mut("metadata")
-            .and_then(Value::as_object_mut)
-            .ok_or(D::Error::missing_field("metadata"))?;
+        let metadata = value.get_mut("metadata").and_then(Value::as_object_mut);
+        let metadata = metadata.ok_or(D::Error::missing_field("metadata"))?;
         metadata.remove("managedFields");
         let [name, namespace, resource_version] =
             ["name", "namespace", "resourceVersion"].map(|key| Some(metadata.get(key)?.as_str()?.to_owned()));
@@ -47,10 +45,8 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Lenient<K> {
             // Tenants cannot write such objects, and a volume or a Node must never seem to be gone.
             (Err(error), None) => return Err(D::Error::custom(error)),
         };
-        Ok(Self {
-            identity: ObjectMeta { name, namespace, resource_version, ..ObjectMeta::default() },
-            object,
-        })
+        let identity = ObjectMeta { name, namespace, resource_version, ..ObjectMeta::default() };
+        Ok(Self { identity, object })
     }
 }
 

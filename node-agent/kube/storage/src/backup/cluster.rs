@@ -167,10 +167,8 @@ impl Cluster {
 
     /// The store of the `backup` section, fenced with the cluster's epoch.
     pub async fn bucket(&self) -> Result<Store> {
-        let (settings, credential) = self
-            .config()?
-            .settings
-            .zip(self.args.credential.as_ref())
+        let section = self.config()?.settings.zip(self.args.credential.as_ref());
+        let (settings, credential) = section
             .with_context(|| format!("{} lacks the `backup` section; run `castrum apply`", self.node))?;
 
         let credential = read_text(credential)?;

@@ -36,12 +36,8 @@ pub fn mode(claim: &Claim) -> BackupMode {
     if own.contains_key(MODE_ANNOTATION) {
         return declared_mode(own).unwrap_or_default();
     }
-    claim
-        .pods
-        .iter()
-        .map(|pod| declared_mode(pod.annotations()).unwrap_or_default())
-        .min()
-        .unwrap_or_default()
+    let of_pods = claim.pods.iter().map(|pod| declared_mode(pod.annotations()).unwrap_or_default());
+    of_pods.min().unwrap_or_default()
 }
 
 fn declared_mode(annotations: &Annotations) -> Option<BackupMode> {
@@ -66,14 +62,12 @@ fn declared_pause(annotations: &Annotations) -> Option<Duration> {
 
 /// The probes whose failure makes the kubelet kill a container.
 fn fatal_probes(pod: &Pod) -> Vec<&Probe> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
     let mut probes = Vec::new();
-    for container in
-        pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
-    {
+    for container in spec.init_containers.iter().flatten().chain(&spec.containers) {
         probes.extend(&container.liveness_probe);
-        if !container_statuses(pod)
-            .any(|status| status.name == container.name && status.started == Some(true))
-        {
+        let mut statuses = container_statuses(pod);
+        if !statuses.any(|status| status.name == container.name && status.started == Some(true)) {
             probes.extend(&container.startup_probe);
         }
     }

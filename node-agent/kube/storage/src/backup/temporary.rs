@@ -26,10 +26,8 @@ pub struct TemporaryName {
 impl TemporaryNames {
     pub fn reserve(self: &Rc<Self>) -> TemporaryName {
         self.count.set(self.count.get() + 1);
-        let name = format!(
-            "{TEMPORARY_PREFIX}{}",
-            Digest::of_json(&(castrum_backup::now(), self.count.get())).short()
-        );
+        let digest = Digest::of_json(&(castrum_backup::now(), self.count.get()));
+        let name = format!("{TEMPORARY_PREFIX}{}", digest.short());
 
         self.reserved.borrow_mut().insert(name.clone());
         TemporaryName { names: Rc::clone(self), name }

@@ -115,10 +115,8 @@ impl Inventory {
 
     /// The volume's name and the directory of each copy in `state`.
     pub fn in_state(&self, state: CopyState) -> impl Iterator<Item = (&String, &PathBuf)> {
-        self.copies
-            .iter()
-            .filter(move |((own, _), _)| *own == state)
-            .map(|((_, name), directory)| (name, directory))
+        let copies = self.copies.iter().filter(move |((own, _), _)| *own == state);
+        copies.map(|((_, name), directory)| (name, directory))
     }
 
     /// The space for new volumes on the disk that has the most.
@@ -133,11 +131,8 @@ impl Inventory {
     }
 
     pub fn emptiest_pool(&self) -> Result<&Path> {
-        self.pools
-            .iter()
-            .map(PathBuf::as_path)
-            .max_by_key(|pool| free_bytes(pool))
-            .context("no disk is mounted")
+        let pools = self.pools.iter().map(PathBuf::as_path);
+        pools.max_by_key(|pool| free_bytes(pool)).context("no disk is mounted")
     }
 
     /// Creates an empty copy, and returns its directory.

@@ -170,14 +170,11 @@ impl Snapshot {
             .iter()
             .filter_map(|(name, usage)| Some((name, *usage.as_ref().ok()?.volumes.get(&volume.name)?)))
             .collect();
-        let is_elsewhere =
-            holders.len() == 1 && !holders.contains_key(&node) && !self.is_moving(&volume.name);
+        let is_moving = self.is_moving(&volume.name);
+        let is_elsewhere = holders.len() == 1 && !holders.contains_key(&node) && !is_moving;
 
         let is_known = self.usage.get(&node).is_none_or(Result::is_ok);
-        let is_lost = is_known
-            && holders.is_empty()
-            && volume.state == VolumeState::Ready
-            && !self.is_moving(&volume.name);
+        let is_lost = is_known && holders.is_empty() && volume.state == VolumeState::Ready && !is_moving;
 
         let local = LocalVolume {
             is_lost,
@@ -208,6 +205,7 @@ impl Snapshot {
             ..Resources::default()
         };
         let requesting = if pods.is_empty() { &templates } else { &pods };
+        let unsuitable = is_source.then(|| self.unsuitable_nodes(Some(node), &pods, &templates));
         VolumeGroup {
             node: node.clone(),
             pods: pods.iter().copied().map(full_name).collect(),
@@ -215,11 +213,7 @@ impl Snapshot {
             needs: requesting.iter().copied().map(requests).fold(size, Resources::plus),
             obstacle: self.obstacle(node, &volumes, &templates),
             blocking_budget: blocking_budget(&self.budgets, &pods),
-            unsuitable: if is_source {
-                self.unsuitable_nodes(Some(node), &pods, &templates)
-            } else {
-                BTreeMap::new()
-            },
+            unsuitable: unsuitable.unwrap_or_default(),
             volumes,
         }
     }

@@ -123,6 +123,8 @@ fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Storag
         values: None,
     };
     let term = NodeSelectorTerm { match_expressions: Some(vec![has_label]), match_fields: None };
+    let selector = NodeSelector { node_selector_terms: vec![term] };
+    let path = format!("{MOUNT_ROOT}/{name}/{DATA_DIRECTORY}");
 
     let is_scratch = claim.metadata.namespace.as_deref() == Some(VERIFY_NAMESPACE);
     let reclaim_policy = if is_scratch { Some("Delete".to_owned()) } else { class.reclaim_policy.clone() };
@@ -130,14 +132,9 @@ fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Storag
         access_modes: requested.access_modes,
         capacity: requested.resources.and_then(|resources| resources.requests),
         claim_ref: Some(claim.object_ref(&())),
-        local: Some(LocalVolumeSource {
-            path: format!("{MOUNT_ROOT}/{name}/{DATA_DIRECTORY}"),
-            fs_type: None,
-        }),
+        local: Some(LocalVolumeSource { path, fs_type: None }),
         mount_options: class.mount_options.clone(),
-        node_affinity: Some(VolumeNodeAffinity {
-            required: Some(NodeSelector { node_selector_terms: vec![term] }),
-        }),
+        node_affinity: Some(VolumeNodeAffinity { required: Some(selector) }),
         persistent_volume_reclaim_policy: reclaim_policy,
         storage_class_name: class.metadata.name.clone(),
         ..PersistentVolumeSpec::default()

@@ -198,12 +198,8 @@ impl Transfer {
 
     /// Runs rsync once, and passes each line of its output to `on_line`.
     async fn pass(&self, flags: &[&str], line_end: u8, on_line: impl FnMut(&str)) -> Result<()> {
-        let tunnel = format!(
-            "/proc/{}/exe volume-tunnel {} {}",
-            std::process::id(),
-            self.args.tls.to_flags(),
-            self.volume
-        );
+        let tls_flags = self.args.tls.to_flags();
+        let tunnel = format!("/proc/{}/exe volume-tunnel {tls_flags} {}", std::process::id(), self.volume);
         let mut command = Command::new(&self.args.rsync);
         command.args(FLAGS).args(flags).arg(format!("--rsh={tunnel}"));
         command.arg(format!("{}::volume/", self.source)).arg(self.files());

@@ -114,9 +114,8 @@ async fn respond(
         Request::Changes { volume, since } => {
             let changes = async {
                 let (state, directory) = readable_directory(args, client, &caller, &volume).await?;
-                baselines
-                    .changes(&volume, &directory.join(DATA_DIRECTORY), since, state == CopyState::Active)
-                    .await
+                let is_mounted = state == CopyState::Active;
+                baselines.changes(&volume, &directory.join(DATA_DIRECTORY), since, is_mounted).await
             };
             let changes = changes.await;
             let header = changes.as_ref().map(|changes| ChangesHeader {

@@ -174,12 +174,8 @@ async fn confirm(operation: Operation<'_>, draft: Backup) -> Result<Backup> {
     ensure!(is_stored, "{} has not stored the snapshot that it reported", draft.node);
 
     (operation.progress)(format!("checking the backup of {subject}"));
-    operation
-        .cluster
-        .own_worker()
-        .check_sample(&repository)
-        .await
-        .with_context(|| format!("failed to check the repository `{}`", repository.location()))?;
+    let checked = operation.cluster.own_worker().check_sample(&repository).await;
+    checked.with_context(|| format!("failed to check the repository `{}`", repository.location()))?;
 
     Ok(Backup { name: operation.store.unused_name(&subject, draft.taken_at).await?, ..draft })
 }

@@ -94,10 +94,8 @@ pub async fn place(
     let mut patch = MergePatch::annotation(DISK_ANNOTATION, Some(""));
     patch.metadata.labels.insert(NODE_LABEL.to_owned(), Some(placement.node.to_string()));
     for volume in &placement.reassigned {
-        patch
-            .send(&api, volume)
-            .await
-            .with_context(|| format!("failed to assign {volume} to {}", placement.node))?;
+        let patched = patch.send(&api, volume).await;
+        patched.with_context(|| format!("failed to assign {volume} to {}", placement.node))?;
     }
     Ok(placement.node)
 }

@@ -137,12 +137,8 @@ async fn stop_recreated(cluster: &Cluster, job: &Job, targets: &[Target<'_>]) ->
         }
 
         if let Some((volume, node)) = claim.local_volume() {
-            volumes.push(StagedVolume {
-                claim: claim.name.clone(),
-                volume: volume.to_owned(),
-                node,
-                is_lost: false,
-            });
+            let volume = volume.to_owned();
+            volumes.push(StagedVolume { claim: claim.name.clone(), volume, node, is_lost: false });
         }
         names.push(claim.name);
     }

@@ -34,13 +34,8 @@ pub async fn is_local(client: &Client, claim: &Claim) -> Result<bool> {
 pub async fn preview(client: &Client, name: &ClaimName, origin: &ClaimBackup) -> Result<Claim> {
     let params = PostParams { dry_run: true, ..PostParams::default() };
     let object = create(client, name, origin, None, &params).await?;
-    let claim = Claim {
-        name: name.clone(),
-        object,
-        volume: None,
-        pods: claims::users(client, name).await?,
-        ended_pod: None,
-    };
+    let pods = claims::users(client, name).await?;
+    let claim = Claim { name: name.clone(), object, volume: None, pods, ended_pod: None };
 
     let is_shared = origin.access_modes.iter().any(|mode| mode.ends_with("Many"));
     ensure!(
@@ -67,9 +62,8 @@ pub async fn run(
     let node = if is_local(client, planned).await? {
         let node = nodes::place(cluster, name, None, demand).await?;
         hold::add(job, name).await?;
-        Some(
-            find_node(client, &node).await?.with_context(|| format!("{node} has no Node object"))?.name_any(),
-        )
+        let object = find_node(client, &node).await?;
+        Some(object.with_context(|| format!("{node} has no Node object"))?.name_any())
     } else {
         hold::refuse_new_pods(cluster, job, name).await?;
         None

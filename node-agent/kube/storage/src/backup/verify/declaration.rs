@@ -33,15 +33,10 @@ pub fn declared_check(claim: &Claim) -> Result<Option<DataCheck>> {
 pub fn updated_check(claim: &Claim, recorded: Option<DataCheck>) -> Result<Option<DataCheck>> {
     Ok(match (declared_check(claim)?, recorded) {
         (Some(new), Some(old)) if new.container == old.container => {
+            let DataCheck { command, limits, mounts, pull_secrets, .. } = new;
             // The older image may come from a registry that the pod has since left.
-            let pull_secrets = new.pull_secrets.into_iter().chain(old.pull_secrets).unique().collect();
-            Some(DataCheck {
-                command: new.command,
-                limits: new.limits,
-                mounts: new.mounts,
-                pull_secrets,
-                ..old
-            })
+            let pull_secrets = pull_secrets.into_iter().chain(old.pull_secrets).unique().collect();
+            Some(DataCheck { command, limits, mounts, pull_secrets, ..old })
         }
         (None, Some(mut old)) => {
             if let Some(text) = claim.object.annotations().get(CHECK_ANNOTATION) {
@@ -135,6 +130,9 @@ fn describe(
     let shared = spec.security_context.clone().unwrap_or_default();
     let actual = status.user.as_ref().and_then(|user| user.linux.as_ref());
 
+    let groups = shared.supplemental_groups.into_iter().flatten().chain(shared.fs_group);
+    let capabilities = CAPABILITIES.into_iter().filter(|name| has_capability(&own, name));
+
     // The container's limits replace those of the whole pod.
     let resources = spec.resources.iter().chain(&container.resources);
     let limits = resources.flat_map(|resources| resources.limits.iter().flatten());
@@ -155,17 +153,8 @@ fn describe(
         has_user_namespace: spec.host_users == Some(false),
         user: own.run_as_user.or(shared.run_as_user).or(actual.map(|user| user.uid)),
         group: own.run_as_group.or(shared.run_as_group).or(actual.map(|user| user.gid)),
-        supplemental_groups: shared
-            .supplemental_groups
-            .into_iter()
-            .flatten()
-            .chain(shared.fs_group)
-            .collect(),
-        capabilities: CAPABILITIES
-            .into_iter()
-            .filter(|name| has_capability(&own, name))
-            .map(str::to_owned)
-            .collect(),
+        supplemental_groups: groups.collect(),
+        capabilities: capabilities.map(str::to_owned).collect(),
         limits: limits.map(|(name, limit)| (name.clone(), limit.0.clone())).collect(),
         mounts: mounts.collect(),
     }

@@ -56,15 +56,8 @@ impl Freeze {
             .stdin(Stdio::piped())
             .spawn()
             .context("failed to start the timer that thaws the pods")?;
-        let freeze = Self {
-            started,
-            max_pause,
-            locations: locations.to_vec(),
-            pods,
-            timer,
-            _record: record,
-            _locks: locks,
-        };
+        let locations = locations.to_vec();
+        let freeze = Self { started, max_pause, locations, pods, timer, _record: record, _locks: locks };
 
         for cgroup in &freeze.pods.cgroups {
             freeze.check_time()?;

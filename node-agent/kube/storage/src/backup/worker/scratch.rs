@@ -53,20 +53,13 @@ impl Scratch {
 
         let free = disks::free_bytes(&self.parent);
         ensure!(free > 0, no_room("has only its reserve left"));
-        ensure!(
-            free > needed,
-            no_room(&format!(
-                "has room for {}, but a copy of the files needs {}",
-                bytes(free),
-                bytes(needed)
-            ))
-        );
+        let shortage =
+            format!("has room for {}, but a copy of the files needs {}", bytes(free), bytes(needed));
+        ensure!(free > needed, no_room(&shortage));
 
         let disk = rustix::fs::statvfs(&self.parent)?;
-        ensure!(
-            disk.f_ffree >= disk.f_files / 100 * RESERVED_INODES_PERCENT,
-            no_room("has too few free inodes")
-        );
+        let reserved_inodes = disk.f_files / 100 * RESERVED_INODES_PERCENT;
+        ensure!(disk.f_ffree >= reserved_inodes, no_room("has too few free inodes"));
         Ok(())
     }
 }

@@ -97,12 +97,8 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
 
     let next = next_progress(&current.spec, current.status(), &observed);
     if next != current.status().progress {
-        tracing::info!(
-            "move {}: {:?} {}",
-            current.name_any(),
-            next.stage,
-            next.message.as_deref().unwrap_or_default()
-        );
+        let message = next.message.as_deref().unwrap_or_default();
+        tracing::info!("move {}: {:?} {message}", current.name_any(), next.stage);
         write_status(current, client, "progress", &next).await?;
     }
     Ok(())

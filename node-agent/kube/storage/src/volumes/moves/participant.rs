@@ -102,11 +102,8 @@ impl<'a> Participant<'a> {
         let moves: Vec<VolumeMove> = list(Api::all(self.client.clone())).await?;
         let own = moves.iter().filter(|other| other.spec.volumes.iter().any(|listed| listed == name));
         let last = own.max_by_key(|other| other.creation_timestamp());
-        Ok(settled_state(
-            state,
-            owner.as_deref() == Some(self.args.node.as_str()),
-            last.map(VolumeMove::status),
-        ))
+        let is_owner = owner.as_deref() == Some(self.args.node.as_str());
+        Ok(settled_state(state, is_owner, last.map(VolumeMove::status)))
     }
 
     async fn work_and_report(&mut self, volume_move: &VolumeMove, inventory: &mut Inventory) -> Result<()> {
