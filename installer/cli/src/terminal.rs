@@ -20,7 +20,6 @@ use crate::args::{Approval, Format, Global, PlanApproval};
 use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{self, note, note_opts, opts, print, print_data, print_json, print_view};
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
-use crate::view::changes::Changes;
 use crate::view::findings::{finding_lines, plan_notes};
 use crate::view::json::Document;
 use crate::view::plan::{plan_json, plan_text};
@@ -181,8 +180,7 @@ impl Frontend for Terminal<'_> {
             Report::Plan { plan, .. } if self.dry_run => print_plan(plan, global),
             // A user who is prompted must see the change, whatever the output format.
             Report::Plan { plan, for_approval } if self.is_table() || (for_approval && !self.yes) => {
-                let opts = note_opts(global, plan.now);
-                note(&plan_text(&plan.forecast, Changes::of(plan), &plan.observed, &opts));
+                note(&plan_text(plan, &note_opts(global, plan.now)));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
             Report::Plan { plan, .. } => {
@@ -327,9 +325,7 @@ async fn tick(screen: HumanScreen, clock: Arc<dyn Clock>) {
 
 /// Prints a plan as the result of a command.
 pub fn print_plan(plan: &PlanReport, global: &Global) {
-    let changes = Changes::of(plan);
-    let text = |opts: &_| plan_text(&plan.forecast, changes, &plan.observed, opts);
-    print_view(global, plan.now, text, || plan_json(&plan.forecast, changes, &plan.observed));
+    print_view(global, plan.now, |opts| plan_text(plan, opts), || plan_json(plan, None));
     note(&blocked_removals_text(&plan.blocked_removals));
 }
 

@@ -10,7 +10,7 @@ use crate::exit;
 use crate::output::{note, note_opts, note_summary, print_line, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
-use crate::view::changes::{Changes, upgrade_json, upgrade_text};
+use crate::view::changes::{upgrade_json, upgrade_text};
 use crate::view::findings::version_lines;
 use crate::view::json::Document;
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
@@ -110,8 +110,7 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
     }
 
     let (pins, plan) = ops::check_upgrade(&context, &terminal, target).await?;
-    let changes = Changes::of(&plan);
-    print_view(global, plan.now, |opts| upgrade_text(&pins, changes, opts), || upgrade_json(&pins, changes));
+    print_view(global, plan.now, |opts| upgrade_text(&pins, &plan, opts), || upgrade_json(&pins, &plan));
 
     plan.check()?;
     Ok(if args.preview.detailed_exitcode && !pins.is_empty() { exit::DIFFERENCES } else { exit::SUCCESS })

@@ -15,7 +15,6 @@ use crate::args::{Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
 use crate::output::{note, note_opts, print_document, print_view};
 use crate::terminal::Terminal;
-use crate::view::changes::Changes;
 use crate::view::json::Document;
 use crate::view::package::{details_json, details_text, edit_text, packages_table};
 use crate::view::plan::{plan_json, plan_text};
@@ -105,10 +104,8 @@ async fn apply_edit(
     }
 
     let plan = ops::plan(&edit.context, &terminal, options).await?;
-    let changes = Changes { blueprint_diff: Some(&diff), ..Changes::of(&plan) };
-    let text =
-        |opts: &_| edit_text(file, &diff, opts) + &plan_text(&plan.forecast, changes, &plan.observed, opts);
-    print_view(global, plan.now, text, || plan_json(&plan.forecast, changes, &plan.observed));
+    let text = |opts: &_| edit_text(file, &diff, opts) + &plan_text(&plan, opts);
+    print_view(global, plan.now, text, || plan_json(&plan, Some(&diff)));
 
     plan.check()?;
     Err(Error::end_of_dry_run())

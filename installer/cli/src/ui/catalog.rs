@@ -14,7 +14,6 @@ use serde_json::{Map, Value, json};
 
 use super::worker::{Worker, error_json};
 use crate::view::Opts;
-use crate::view::changes::Changes;
 use crate::view::plan::plan_text;
 use crate::view::style::shell_word;
 
@@ -68,7 +67,7 @@ pub async fn preview(State(worker): State<Worker>, Json(form): Json<Form>) -> Js
         let opts = Opts { width: 0, color: false, verbose: false, now: plan.now };
         Ok(json!({
             "diff": edit.diff(),
-            "plan": plan_text(&plan.forecast, Changes::of(&plan), &plan.observed, &opts),
+            "plan": plan_text(&plan, &opts),
             "refusal": plan.check().err().as_ref().map(error_json),
             "command": form.command(context.project.blueprint_path()),
         }))

@@ -4,16 +4,12 @@
 use std::collections::BTreeSet;
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_engine::ops::{BaseRevision, BilledItem, PinChanges, PlanFinding, PlanReport};
+use castrum_engine::ops::{BilledItem, PinChanges, PlanReport};
 use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
-use castrum_planner::data_loss::DataLossPlan;
-use castrum_planner::diff::ObjectChange;
 use castrum_planner::record::Attribute;
 use castrum_planner::safety::DisruptionReport;
-use castrum_planner::software::SoftwarePlan;
-use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::text::clean;
 use serde_json::Value;
 
@@ -27,73 +23,32 @@ use super::style::{Text, Tone};
 /// The maximum number of node name ranges shown per line.
 const MAX_SHOWN: usize = 6;
 
-/// Differences between the desired and the last applied configuration, and the disruption that applying them causes.
-#[derive(Debug, Clone, Copy)]
-pub struct Changes<'a> {
-    pub components: &'a [Change],
-    pub machines: &'a [MachineChange],
-    pub infrastructure: &'a [ObjectChange],
-    pub changes_administrators: bool,
-    pub changes_watch_policy: bool,
-    pub billed: &'a [BilledItem],
-    pub findings: &'a [PlanFinding],
-    pub disruption: &'a DisruptionReport,
-    pub software: &'a SoftwarePlan,
-    /// The command's edit of the blueprint.
-    pub blueprint_diff: Option<&'a str>,
-    pub volume_moves: &'a [PlannedMove],
-    pub data_loss: &'a DataLossPlan,
-    /// Whether a safety check keeps the plan from running.
-    pub is_refused: bool,
-    pub base: Option<&'a BaseRevision>,
+/// Writes how the desired configuration differs from the last applied one, and the disruption that applying it causes.
+pub(super) fn change_sections(text: &mut Text, plan: &PlanReport) {
+    if !plan.infrastructure.is_empty() {
+        text.heading("Changed values");
+        object_lines(text, &plan.infrastructure, 2);
+    }
+    change_lines(text, &plan.changes, &plan.machines);
+    disruption_lines(text, &plan.disruption);
+    super::software::plan_lines(text, &plan.software, plan.data_loss.skips_backup);
+    billed_lines(text, &plan.billed);
+
+    for note in plan_notes(&plan.findings) {
+        text.separate();
+        text.wrapped(2, &format!("Note: {note}"));
+    }
 }
 
-impl<'a> Changes<'a> {
-    pub fn of(plan: &'a PlanReport) -> Self {
-        Self {
-            components: &plan.changes,
-            machines: &plan.machines,
-            infrastructure: &plan.infrastructure,
-            changes_administrators: plan.changes_administrators,
-            changes_watch_policy: plan.changes_watch_policy(),
-            billed: &plan.billed,
-            findings: &plan.findings,
-            disruption: &plan.disruption,
-            software: &plan.software,
-            blueprint_diff: None,
-            volume_moves: &plan.volume_moves,
-            data_loss: &plan.data_loss,
-            is_refused: plan.check().is_err(),
-            base: plan.base.as_ref(),
-        }
-    }
-
-    pub(crate) fn json(self) -> json::Changes<'a> {
-        json::Changes {
-            changes: self.components,
-            machines: self.machines,
-            infrastructure: self.infrastructure,
-            billed: self.billed,
-            notes: plan_notes(self.findings),
-            disruption: disruption_json(self.disruption),
-            software: self.software,
-        }
-    }
-
-    pub(crate) fn write(self, text: &mut Text) {
-        if !self.infrastructure.is_empty() {
-            text.heading("Changed values");
-            object_lines(text, self.infrastructure, 2);
-        }
-        change_lines(text, self.components, self.machines);
-        disruption_lines(text, self.disruption);
-        super::software::plan_lines(text, self.software, self.data_loss.skips_backup);
-        billed_lines(text, self.billed);
-
-        for note in plan_notes(self.findings) {
-            text.separate();
-            text.wrapped(2, &format!("Note: {note}"));
-        }
+pub(super) fn changes_json(plan: &PlanReport) -> json::Changes<'_> {
+    json::Changes {
+        changes: &plan.changes,
+        machines: &plan.machines,
+        infrastructure: &plan.infrastructure,
+        billed: &plan.billed,
+        notes: plan_notes(&plan.findings),
+        disruption: disruption_json(&plan.disruption),
+        software: &plan.software,
     }
 }
 
@@ -160,7 +115,7 @@ fn difference_lines(text: &mut Text, differences: &[Difference]) {
     }
 }
 
-pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts) -> String {
+pub fn upgrade_text(pin_changes: &PinChanges, plan: &PlanReport, opts: &Opts) -> String {
     if pin_changes.is_empty() {
         return "All pinned versions are up to date.\n".to_owned();
     }
@@ -186,11 +141,11 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
         text.wrapped(4, &line);
     }
 
-    changes.write(&mut text);
+    change_sections(&mut text, plan);
     text.out
 }
 
-pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
+pub fn upgrade_json(pin_changes: &PinChanges, plan: &PlanReport) -> Value {
     let packages = pin_changes.packages.iter().flat_map(|(component, packages)| {
         packages.iter().map(move |(package, (from, to))| json::ComponentUpgrade {
             component,
@@ -219,7 +174,7 @@ pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
         software_packages: software.collect(),
         images: images.collect(),
         replaced: &pin_changes.replaced,
-        changes: changes.json(),
+        changes: changes_json(plan),
     };
     Document::Upgrade(fields).to_value()
 }

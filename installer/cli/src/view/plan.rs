@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_engine::ops::BaseRevision;
+use castrum_engine::ops::{BaseRevision, PlanReport};
 use castrum_model::availability::{Availability, DecommissionStep};
 use castrum_model::keys::RotationStage;
 use castrum_model::manifest::Manifest;
@@ -12,13 +12,13 @@ use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Action, EnsureStep, Forecast, Progress, Step, StepReason, WithText};
+use castrum_planner::plan::{Action, EnsureStep, Forecast, Plan, Progress, Step, StepReason, WithText};
 use castrum_state::text::clean;
 use serde_json::Value;
 
 use super::Opts;
 use super::blocked::{failure_section, wait_lines, wait_section};
-use super::changes::Changes;
+use super::changes::{change_sections, changes_json};
 use super::data_loss::data_loss_lines;
 use super::events::is_routine;
 use super::json::{self, Document};
@@ -31,7 +31,8 @@ use super::volume::move_lines;
 const MAX_SHOWN: usize = 8;
 
 /// Renders the previewed steps, the changes and the disruption report as text.
-pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed, opts: &Opts) -> String {
+pub fn plan_text(plan: &PlanReport, opts: &Opts) -> String {
+    let PlanReport { forecast, observed, .. } = plan;
     let mut text = Text::new(opts);
     let mut tracker = Tracker::new(forecast, observed);
     if opts.verbose {
@@ -40,8 +41,8 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
         layer_sections(&mut text, forecast, &mut tracker);
     }
 
-    move_lines(&mut text, changes.volume_moves);
-    changes.write(&mut text);
+    move_lines(&mut text, &plan.volume_moves);
+    change_sections(&mut text, plan);
     unobserved_lines(&mut text, observed);
     clock_lines(&mut text, &check_clock_skew(observed, false), MAX_SHOWN);
 
@@ -52,28 +53,29 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
         }
     }
 
-    if let Some(base) = changes.base {
+    if let Some(base) = &plan.base {
         base_lines(&mut text, base);
     }
 
     text.separate();
-    let software = super::software::plan_summary(changes.software);
-    let is_converged = forecast.progress == Progress::Converged
-        && forecast.rounds.iter().all(|round| round.steps.is_empty());
-    if !is_converged || (changes.software.is_empty() && changes.data_loss.claims.is_empty()) {
-        text.wrapped(0, &tracker.totals.summary(forecast, &changes, opts));
+    let is_converged = forecast.progress == Progress::Converged && !plan.has_steps();
+    if !is_converged || (plan.software.is_empty() && plan.data_loss.claims.is_empty()) {
+        text.wrapped(0, &tracker.totals.summary(plan, opts));
     }
-    if let Some(summary) = software {
+    if let Some(summary) = super::software::plan_summary(&plan.software) {
         text.wrapped(0, &format!("Software: {summary}."));
     }
-    let heading = if changes.base.is_some() { "POSSIBLE DATA LOSS" } else { "DATA LOSS" };
-    data_loss_lines(&mut text, changes.data_loss, heading);
+    let heading = if plan.base.is_some() { "POSSIBLE DATA LOSS" } else { "DATA LOSS" };
+    data_loss_lines(&mut text, &plan.data_loss, heading);
     text.out
 }
 
-fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_>) {
-    let with_steps = forecast.rounds.iter().filter(|round| !round.steps.is_empty());
-    for (at, round) in with_steps.enumerate() {
+fn rounds_with_steps(forecast: &Forecast) -> impl Iterator<Item = &Plan> {
+    forecast.rounds.iter().filter(|round| !round.steps.is_empty())
+}
+
+fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
+    for (at, round) in rounds_with_steps(forecast).enumerate() {
         text.heading(&format!("Round {}", at + 1));
         for line in lines(&round.steps, tracker) {
             line.with_classes(forecast).write(text);
@@ -85,11 +87,11 @@ fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_
 }
 
 /// Groups the steps of all rounds by what they change, and leaves out those that only serve another step.
-fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_>) {
+fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
     let mut infrastructure = Vec::new();
     let mut platform = Vec::new();
     let mut started: BTreeMap<String, BTreeSet<ComponentName>> = BTreeMap::new();
-    for mut line in lines(forecast.rounds.iter().flat_map(|round| &round.steps), tracker) {
+    for mut line in lines(forecast.steps(), tracker) {
         match &line.kind {
             LineKind::Start(components) if line.warning.is_none() => {
                 for node in line.subjects {
@@ -118,7 +120,7 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_
         platform.push(line.with_classes(forecast));
     }
 
-    let is_rolling = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count() > 1
+    let is_rolling = rounds_with_steps(forecast).count() > 1
         && platform.iter().any(|line| line.sign != '+' && line.subjects.len() > 1);
     for (heading, lines) in [("Infrastructure", infrastructure), ("Platform", platform)] {
         if !lines.is_empty() {
@@ -170,24 +172,20 @@ fn unobserved_lines(text: &mut Text, observed: &Observed) {
 
 /// Tracks each node's started components, node agent binary and availability across the previewed rounds, and
 /// counts the steps.
-struct Tracker<'a> {
-    forecast: &'a Forecast,
+#[derive(Default)]
+struct Tracker {
+    /// The nodes that each previewed node stands for.
+    classes: BTreeMap<NodeName, Vec<NodeName>>,
     components: BTreeMap<NodeName, BTreeSet<ComponentName>>,
     agents: BTreeMap<NodeName, Digest>,
     availability: BTreeMap<NodeName, Availability>,
     totals: Totals,
 }
 
-impl<'a> Tracker<'a> {
-    fn new(forecast: &'a Forecast, observed: &Observed) -> Self {
-        let mut tracker = Self {
-            forecast,
-            components: BTreeMap::new(),
-            agents: BTreeMap::new(),
-            availability: BTreeMap::new(),
-            totals: Totals::default(),
-        };
-        if forecast.rounds.iter().all(|round| round.steps.is_empty()) {
+impl Tracker {
+    fn new(forecast: &Forecast, observed: &Observed) -> Self {
+        let mut tracker = Self { classes: forecast.classes.clone(), ..Self::default() };
+        if forecast.steps().next().is_none() {
             return tracker;
         }
 
@@ -220,7 +218,7 @@ impl<'a> Tracker<'a> {
         let running = self.components.entry(node.clone()).or_default();
         let names = manifest.components.iter().map(|component| component.name.clone());
         let started: Vec<ComponentName> = names.filter(|name| running.insert(name.clone())).collect();
-        let represented = self.forecast.classes.get(node).map_or(&[][..], Vec::as_slice);
+        let represented = self.classes.get(node).map_or(&[][..], Vec::as_slice);
         self.totals.started += started.len() * (1 + represented.len());
         let previous = self.availability.insert(node.clone(), availability).unwrap_or_default();
         let kind = match agent_change {
@@ -277,7 +275,7 @@ struct Totals {
     bytes: u64,
 }
 
-fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker<'_>) -> Vec<Line> {
+fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker) -> Vec<Line> {
     let mut order: Vec<Line> = Vec::new();
     let mut indexes: BTreeMap<_, usize> = BTreeMap::new();
     for step in steps {
@@ -304,7 +302,7 @@ fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker<'_
 
 /// Returns the step's sign (`+`, `-` or `~`), its kind and the name of its node, component or resource. Also records
 /// the step in `tracker`.
-fn describe(step: &Step, tracker: &mut Tracker<'_>) -> (char, LineKind, String) {
+fn describe(step: &Step, tracker: &mut Tracker) -> (char, LineKind, String) {
     let totals = &mut tracker.totals;
     match &step.action {
         Action::Ensure(ensure) => {
@@ -457,11 +455,12 @@ impl Line {
 }
 
 impl Totals {
-    fn summary(&self, forecast: &Forecast, changes: &Changes<'_>, opts: &Opts) -> String {
-        let rounds = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count();
+    fn summary(&self, plan: &PlanReport, opts: &Opts) -> String {
+        let forecast = &plan.forecast;
+        let rounds = rounds_with_steps(forecast).count();
         let end = match forecast.progress {
-            Progress::Converged if !changes.software.skipped.is_empty() => "some releases remain skipped",
-            Progress::Converged if rounds == 0 && changes.base.is_some() => {
+            Progress::Converged if !plan.software.skipped.is_empty() => "some releases remain skipped",
+            Progress::Converged if rounds == 0 && plan.base.is_some() => {
                 "the edits change nothing in the cluster"
             }
             Progress::Converged => "the cluster matches the blueprint",
@@ -471,10 +470,10 @@ impl Totals {
             Progress::Pending => "some work is still waiting",
         };
 
-        if rounds == 0 && changes.changes_administrators {
+        if rounds == 0 && plan.changes_administrators {
             return format!("Plan: encrypt the keyring to other administrators. Afterwards {end}.");
         }
-        if rounds == 0 && changes.changes_watch_policy {
+        if rounds == 0 && plan.changes_watch_policy() {
             return format!("Plan: change the policy of `watch`. Afterwards {end}.");
         }
         if rounds == 0 {
@@ -499,7 +498,7 @@ impl Totals {
             parts.push(counted(rounds, "round"));
         }
 
-        if changes.is_refused {
+        if plan.check().is_err() {
             return format!("Plan: {}. This plan cannot be applied.", parts.join("; "));
         }
         if forecast.is_truncated() {
@@ -515,27 +514,25 @@ impl Totals {
 }
 
 /// Returns the previewed rounds as JSON. Manifests are identified by node and generation, without their
-/// contents.
-pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed) -> Value {
-    let forecast = &forecast.clone().expanded();
+/// contents. `blueprint_diff` is the command's edit of the blueprint.
+pub fn plan_json(plan: &PlanReport, blueprint_diff: Option<&str>) -> Value {
+    let forecast = &plan.forecast.clone().expanded();
+    let observed = &plan.observed;
     let mut tracker = Tracker::new(forecast, observed);
-    let rounds = forecast
-        .rounds
-        .iter()
-        .map(|round| json::Round {
-            steps: round.steps.iter().map(|step| step_json(step, &mut tracker)).collect(),
-            blocked: &round.blocked,
-            failures: &round.failures,
-        })
-        .collect();
+    let rounds = forecast.rounds.iter().map(|round| json::Round {
+        steps: round.steps.iter().map(|step| step_json(step, &mut tracker)).collect(),
+        blocked: &round.blocked,
+        failures: &round.failures,
+    });
+    let rounds = rounds.collect();
 
     let totals = tracker.totals;
     let fields = json::Plan {
         progress: forecast.progress,
         complete: !forecast.is_truncated(),
         rounds,
-        volume_moves: changes.volume_moves,
-        data_loss: changes.data_loss,
+        volume_moves: &plan.volume_moves,
+        data_loss: &plan.data_loss,
         unobserved: &observed.unobserved,
         clocks: check_clock_skew(observed, false),
         summary: json::PlanSummary {
@@ -547,14 +544,14 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
             reconfigure: totals.reconfigured.len(),
             upload_bytes: totals.bytes,
         },
-        changes: changes.json(),
-        blueprint_diff: changes.blueprint_diff.map(|diff| diff.lines().collect()),
-        base: changes.base,
+        changes: changes_json(plan),
+        blueprint_diff: blueprint_diff.map(|diff| diff.lines().collect()),
+        base: plan.base.as_ref(),
     };
     Document::Plan(fields).to_value()
 }
 
-fn step_json<'a>(step: &'a Step, tracker: &mut Tracker<'_>) -> json::Step<'a> {
+fn step_json<'a>(step: &'a Step, tracker: &mut Tracker) -> json::Step<'a> {
     let before = match &step.action {
         Action::Publish { manifest, .. } => tracker.agent_before(manifest).cloned(),
         _ => None,

@@ -55,12 +55,12 @@ pub struct PlanReport {
     /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
     /// The reasons why a provider cannot create or update machines.
-    pub(crate) preflight: Vec<SiteFailure>,
+    pub preflight: Vec<SiteFailure>,
     /// Set if the plan compares the blueprint with a Git revision instead of the cluster.
     pub base: Option<BaseRevision>,
     pub observed: Observed,
     pub now: Timestamp,
-    pub(crate) deployed_versions: DeployedVersions,
+    pub deployed_versions: DeployedVersions,
 }
 
 impl PlanReport {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use castrum_config::check;
 use castrum_config::document::read;
 use castrum_config::stack::Stack;
+use castrum_engine::ops::PlanReport;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::package::LockedPackage;
@@ -14,31 +15,40 @@ use castrum_model::resource::{Capabilities, ObservedMachine, ObservedResource, P
 use castrum_model::status::{CertificateUse, CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use castrum_model::trust::Validity;
 use castrum_model::wire::ManifestVersion;
+use castrum_planner::change::DeployedVersions;
+use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::health::ObservedApi;
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
+use castrum_planner::plan::{
+    Blocked, FailureArea, FailureReason, Forecast, Plan, PlanFailure, Subject, WaitReason,
+};
 use castrum_planner::record::ClusterRecord;
+use castrum_planner::safety::DisruptionReport;
+use castrum_planner::software::SoftwarePlan;
 
-use crate::view::changes::Changes;
 use crate::view::{ClusterView, Opts};
 
-pub(super) fn no_changes() -> Changes<'static> {
-    Changes {
-        components: &[],
-        machines: &[],
-        blueprint_diff: None,
-        base: None,
-        is_refused: false,
-        infrastructure: &[],
+/// A plan that has only the steps of `forecast`.
+pub(super) fn plan_report(case: &Case, forecast: Forecast) -> PlanReport {
+    PlanReport {
+        forecast,
+        changes: Vec::new(),
+        machines: Vec::new(),
+        infrastructure: Vec::new(),
         changes_administrators: false,
-        changes_watch_policy: false,
-        billed: &[],
-        findings: &[],
-        disruption: Box::leak(Box::default()),
-        volume_moves: &[],
-        data_loss: Box::leak(Box::default()),
-        software: Box::leak(Box::default()),
+        billed: Vec::new(),
+        findings: Vec::new(),
+        disruption: DisruptionReport::default(),
+        software: SoftwarePlan::default(),
+        volume_moves: Vec::new(),
+        data_loss: DataLossPlan::default(),
+        blocked_removals: BTreeSet::new(),
+        preflight: Vec::new(),
+        base: None,
+        observed: case.observed.clone(),
+        now: NOW,
+        deployed_versions: DeployedVersions::default(),
     }
 }
 

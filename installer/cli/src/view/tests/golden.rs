@@ -16,7 +16,7 @@ use castrum_planner::record::StateChange;
 use clap::ValueEnum as _;
 use insta::assert_snapshot;
 
-use super::fixtures::{NOW, blank, make_healthy, no_changes, node, opts, small};
+use super::fixtures::{NOW, blank, make_healthy, node, opts, plan_report, small};
 use super::timelines::apply_events;
 use crate::view::Opts;
 use crate::view::condition::WaitCondition;
@@ -37,9 +37,9 @@ const GROUPS: &[(&str, &str, u32)] =
 fn first_plan_lists_every_round() {
     let mut case = blank(GROUPS);
     case.desired.state.apply(StateChange::Reset);
-    let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(&forecast, no_changes(), &case.observed, &opts(100)));
-    let json = plan_json(&forecast, no_changes(), &case.observed);
+    let report = plan_report(&case, forecast(&case.desired, &case.observed, NOW).unwrap());
+    assert_snapshot!(plan_text(&report, &opts(100)));
+    let json = plan_json(&report, None);
     assert_eq!(json["complete"], true);
     assert_eq!(json["summary"]["create"], 8);
     assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
@@ -51,16 +51,17 @@ fn truncated_plan_is_called_incomplete() {
     let mut forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
     forecast.rounds.truncate(2);
     forecast.progress = Progress::Pending;
-    let text = plan_text(&forecast, no_changes(), &case.observed, &opts(400));
+    let report = plan_report(&case, forecast);
+    let text = plan_text(&report, &opts(400));
     assert!(text.contains("Incomplete plan: ") && !text.contains("Afterwards"), "{text}");
-    assert_eq!(plan_json(&forecast, no_changes(), &case.observed)["complete"], false);
+    assert_eq!(plan_json(&report, None)["complete"], false);
 }
 
 #[test]
 fn plan_lists_failures_and_remaining_waits() {
     let case = small();
-    let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
-    assert_snapshot!(plan_text(&forecast, no_changes(), &case.observed, &opts(100)));
+    let report = plan_report(&case, forecast(&case.desired, &case.observed, NOW).unwrap());
+    assert_snapshot!(plan_text(&report, &opts(100)));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use castrum_planner::plan::{Forecast, Progress, StepId, StepReason};
 use castrum_state::events::Listener as _;
 use clap::ValueEnum as _;
 
-use super::fixtures::{Case, NOW, component, hostile, no_changes, node, opts};
+use super::fixtures::{Case, NOW, component, hostile, node, opts, plan_report};
 use super::timelines::{at, phase};
 use crate::view::condition::WaitCondition;
 use crate::view::events::{EventFilter, events_ndjson, events_text};
@@ -46,9 +46,10 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     let opts = opts(90);
     let forecast =
         Forecast { rounds: vec![case.plan.clone()], classes: BTreeMap::new(), progress: Progress::Partial };
+    let report = plan_report(case, forecast);
     let finish = RunSummary { errors: &[], cluster, events: &events(), blueprint: EVIL, code: 30 };
     let mut texts = vec![
-        ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),
+        ("plan".to_owned(), plan_text(&report, &opts)),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
         ("status".to_owned(), status_text(&cluster, "cluster.yaml", &opts)),
         ("finish".to_owned(), finish_text(&finish, &opts)),
@@ -67,7 +68,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     }
     texts.push(("waits".to_owned(), waits_text(&cluster, QUERY, &opts)));
     let mut values = vec![
-        plan_json(&forecast, no_changes(), &case.observed),
+        plan_json(&report, None),
         status_json(&cluster, NOW),
         node_json(&cluster, &node("public-1"), &[], None, NOW).unwrap(),
         timeline_json(&timeline),

@@ -11,7 +11,7 @@ use castrum_planner::plan::{
 use castrum_planner::planner::plan;
 use clap::ValueEnum as _;
 
-use super::fixtures::{Case, NOW, blank, make_healthy, no_changes, node, opts};
+use super::fixtures::{Case, NOW, blank, make_healthy, node, opts, plan_report};
 use crate::view::condition::WaitCondition;
 use crate::view::explain_wait::{WaitQuery, waits_text};
 use crate::view::get::{Filter, ListKind, get_text};
@@ -92,14 +92,15 @@ fn plan_for_ten_thousand_nodes_fits_in_few_lines() {
         rounds: vec![first, second.clone(), Plan { steps: Vec::new(), ..second }],
         progress: Progress::Pending,
     };
-    let text = plan_text(&forecast, no_changes(), &case.observed, &opts(100));
+    let report = plan_report(&case, forecast);
+    let text = plan_text(&report, &opts(100));
     assert!(text.lines().count() < 40, "{text}");
     assert!(text.contains("reconfigure agents-1..agents-9990 (9990 nodes)"), "{text}");
     assert!(
         text.contains("engine instances on agents-1..agents-9990 wait for their checks to pass"),
         "{text}"
     );
-    plan_json(&forecast, no_changes(), &case.observed);
+    plan_json(&report, None);
 }
 
 #[test]
