@@ -25,8 +25,9 @@ pub struct ClaimPlan {
 }
 
 /// The backup that has a claim's data once its volume is gone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema, strum::IntoStaticStr)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum PlannedBackup {
     /// The run takes one before it changes anything.
     New,
@@ -63,14 +64,7 @@ impl ClaimPlan {
 
     /// The facts that a saved plan depends on. A scheduled backup may become the newest one at any time.
     pub fn approved_facts(&self) -> (&str, &'static str, bool) {
-        let backup = match self.backup {
-            PlannedBackup::New => "new",
-            PlannedBackup::Exempt => "exempt",
-            PlannedBackup::Stored { .. } => "stored",
-            PlannedBackup::Missing { .. } => "missing",
-            PlannedBackup::Unknown { .. } => "unknown",
-        };
-        (&self.uid, backup, self.needs_restore)
+        (&self.uid, (&self.backup).into(), self.needs_restore)
     }
 }
 

@@ -52,10 +52,7 @@ impl ObservedApi {
 
     /// Empty unless the API answered.
     pub fn releases(&self) -> &[ReleaseInfo] {
-        match self {
-            Self::Answered { releases, .. } => releases,
-            Self::Skipped | Self::Failed(_) => &[],
-        }
+        if let Self::Answered { releases, .. } = self { releases } else { &[] }
     }
 }
 
@@ -81,15 +78,9 @@ pub struct ClusterHealth {
 
 impl ClusterHealth {
     pub fn new(desired: &Desired, observed: &Observed, api: &ObservedApi, now: Timestamp) -> Self {
-        let mut health = Self {
-            nodes: node::of_all(desired, observed, now),
-            api_error: None,
-            releases: api
-                .releases()
-                .iter()
-                .map(|release| (release.name.clone(), release.problems()))
-                .collect(),
-        };
+        let nodes = node::of_all(desired, observed, now);
+        let releases = api.releases().iter().map(|release| (release.name.clone(), release.problems()));
+        let mut health = Self { nodes, api_error: None, releases: releases.collect() };
         match api {
             ObservedApi::Skipped => {}
             ObservedApi::Failed(error) => health.api_error = Some(error.clone()),
@@ -105,10 +96,9 @@ impl ClusterHealth {
                 health.problems.push(NodeProblem::NotRegistered);
                 continue;
             };
-            let faults = object.faults.iter().cloned();
-            health
-                .problems
-                .extend(faults.map(|(condition, message)| NodeProblem::Condition { condition, message }));
+            for (condition, message) in object.faults.iter().cloned() {
+                health.problems.push(NodeProblem::Condition { condition, message });
+            }
         }
     }
 
@@ -120,10 +110,8 @@ impl ClusterHealth {
         let components = self.nodes.iter().flat_map(|(name, health)| {
             health.components.iter().map(|problem| Finding::new(name.as_str(), Problem::Component(problem)))
         });
-        let api = self
-            .api_error
-            .iter()
-            .map(|error| Finding::new("Kubernetes API", Problem::ApiUnavailable { error }));
+        let api_problem = self.api_error.as_deref().map(|error| Problem::ApiUnavailable { error });
+        let api = api_problem.map(|problem| Finding::new("Kubernetes API", problem));
         let releases = self.releases.iter().flat_map(|(name, problems)| {
             problems.iter().map(|problem| Finding::new(name, Problem::Release(problem)))
         });
@@ -187,7 +175,7 @@ pub struct Finding<'a> {
     problem: Problem<'a>,
 }
 
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema, derive_more::Display)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 enum Problem<'a> {
     ApiUnavailable {
@@ -202,12 +190,6 @@ enum Problem<'a> {
 
 impl<'a> Finding<'a> {
     fn new(subject: &'a str, problem: Problem<'a>) -> Self {
-        let text = match problem {
-            Problem::ApiUnavailable { error } => error.to_owned(),
-            Problem::Component(problem) => problem.to_string(),
-            Problem::Node(problem) => problem.to_string(),
-            Problem::Release(problem) => problem.to_string(),
-        };
-        Self { subject, text, problem }
+        Self { subject, text: problem.to_string(), problem }
     }
 }

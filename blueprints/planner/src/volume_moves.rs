@@ -2,10 +2,9 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use castrum_model::names::NodeName;
-use castrum_model::units::bytes;
+use castrum_model::units;
 use castrum_model::volumes::{LocalVolume, Resources, StorageReport, VolumeGroup};
 use itertools::Itertools;
 use schemars::JsonSchema;
@@ -14,7 +13,8 @@ use serde::Serialize;
 use crate::data_loss::{DataLoss, ObservedVolume};
 
 /// The move of the volumes that some pods share.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema, derive_more::Display)]
+#[display("{} ({}) from {source} to {target}", self.subject(), units::bytes(self.bytes))]
 pub struct PlannedMove {
     pub volumes: Vec<LocalVolume>,
     /// The disk space of all volumes.
@@ -45,12 +45,6 @@ impl PlannedMove {
     /// The claims, separated by commas.
     pub fn subject(&self) -> String {
         self.volumes.iter().map(LocalVolume::display_name).sorted().dedup().join(", ")
-    }
-}
-
-impl fmt::Display for PlannedMove {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({}) from {} to {}", self.subject(), bytes(self.bytes), self.source, self.target)
     }
 }
 
@@ -105,11 +99,9 @@ pub fn plan_moves(
             }
             match choose_target(&storage, group, |node| !excluded.contains(node), &waiting) {
                 Ok(target) => {
-                    storage
-                        .targets
-                        .entry(group.node.clone())
-                        .and_modify(|free| *free = free.plus(group.needs));
-                    storage.targets.entry(target.clone()).and_modify(|free| *free = free.minus(group.needs));
+                    let targets = &mut storage.targets;
+                    targets.entry(group.node.clone()).and_modify(|free| *free = free.plus(group.needs));
+                    targets.entry(target.clone()).and_modify(|free| *free = free.minus(group.needs));
                     plan.moves.push(PlannedMove::new(group, target.clone()));
                     group.node = target;
                 }

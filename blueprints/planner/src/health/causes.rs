@@ -253,8 +253,7 @@ impl<'a> Analysis<'a> {
     /// Attributes the outage of a quorum component to the members that are down, if they are too many.
     fn examine_quorum(&self, component: &'a ComponentName, found: &mut Findings<'a>) {
         let Some(list) = self.desired.state.members().get(component) else { return };
-        let voters =
-            list.members.iter().filter(|(_, member)| !member.is_learner).map(|(name, _)| name).collect_vec();
+        let voters = list.voters().map(|(name, _)| name).collect_vec();
         let declared = voters.iter().filter_map(|name| self.health.nodes.get_key_value(*name));
         let (up, down): (Vec<_>, Vec<_>) = declared.partition(|(_, node)| node.is_up());
         let Some(&index) = down.iter().find_map(|(name, _)| found.broken_nodes.get(*name)) else { return };
@@ -282,14 +281,11 @@ impl<'a> Analysis<'a> {
     }
 
     fn examine_component(&self, component: &'a ComponentName, found: &mut Findings<'a>) {
-        let requires = self.desired.renderer.requires(component);
         let renderer = &self.desired.renderer;
+        let requires = renderer.requires(component);
         let outage = requires.iter().chain([component]).find_map(|name| found.outages.get(name).copied());
-        let nodes = self
-            .health
-            .nodes
-            .iter()
-            .filter(|(name, _)| renderer.runs_on(component, self.desired.nodes[*name].kind()));
+        let runs_component = |name: &NodeName| renderer.runs_on(component, self.desired.nodes[name].kind());
+        let nodes = self.health.nodes.iter().filter(|(name, _)| runs_component(name));
 
         let mut likely_cause = None;
         let mut works_somewhere = false;

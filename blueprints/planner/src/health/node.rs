@@ -60,11 +60,10 @@ impl NodeHealth {
     /// Describes the problem that most likely causes the others.
     pub fn main_problem(&self) -> Option<String> {
         let fundamental = self.problems.iter().find(|problem| !problem.may_follow_from_component());
-        let component = || self.components.first().map(ToString::to_string);
-        fundamental
-            .map(ToString::to_string)
-            .or_else(component)
-            .or_else(|| self.problems.first().map(ToString::to_string))
+        match (fundamental, self.components.first()) {
+            (None, Some(component)) => Some(component.to_string()),
+            _ => fundamental.or(self.problems.first()).map(ToString::to_string),
+        }
     }
 }
 
@@ -87,11 +86,8 @@ pub enum MachineState {
 impl MachineState {
     fn of(observed: &Observed, path: &ResourcePath) -> Self {
         let Some(resource) = observed.resources.get(path) else {
-            return if observed.observation_failure(path).is_some() {
-                Self::Unobserved
-            } else {
-                Self::Absent
-            };
+            let may_exist = observed.observation_failure(path).is_some();
+            return if may_exist { Self::Unobserved } else { Self::Absent };
         };
         match resource.machine.as_ref().map(|machine| machine.power) {
             Some(PowerState::On) if resource.ready => Self::On,
@@ -123,36 +119,33 @@ impl AgentReachability {
 }
 
 /// A problem of a machine, its node agent or its Node object.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema, derive_more::Display)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum NodeProblem {
     /// The machine is not known to run. `note` is the provider's reason.
-    Machine {
-        state: MachineState,
-        note: Option<String>,
-    },
+    #[display("{}", describe_machine(*state, note.as_deref()))]
+    Machine { state: MachineState, note: Option<String> },
+    #[display("its agent is unreachable")]
     Unreachable,
     /// The node agent has sent no heartbeat since the machine was created or shut down.
+    #[display("its agent has not reported")]
     NotReported,
-    AgentError {
-        message: String,
-    },
-    AgentUpdateFailed {
-        agent: Digest,
-        reason: String,
-    },
-    RolledBack {
-        reason: String,
-    },
+    #[display("{message}")]
+    AgentError { message: String },
+    #[display("the update to agent {} failed: {reason}", agent.short())]
+    AgentUpdateFailed { agent: Digest, reason: String },
+    #[display("it rolled back its update: {reason}")]
+    RolledBack { reason: String },
+    #[display("it has not applied its latest manifest")]
     ManifestPending,
     /// The network between this node and a running peer loses the packets of the tunnel.
+    #[display("{_0}")]
     BrokenPath(Diagnosis),
+    #[display("Kubernetes has no Node object for it")]
     NotRegistered,
     /// A condition of the Node object, such as `NotReady`.
-    Condition {
-        condition: String,
-        message: String,
-    },
+    #[display("its Node reports {condition}: {message}")]
+    Condition { condition: String, message: String },
 }
 
 impl NodeProblem {
@@ -174,25 +167,12 @@ impl NodeProblem {
     }
 }
 
-impl fmt::Display for NodeProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Machine { state: MachineState::Unknown, note } => {
-                f.write_str(note.as_deref().unwrap_or("the provider does not know the state of its machine"))
-            }
-            Self::Machine { state, .. } => write!(f, "its machine is {state}"),
-            Self::Unreachable => f.write_str("its agent is unreachable"),
-            Self::NotReported => f.write_str("its agent has not reported"),
-            Self::AgentError { message } => f.write_str(message),
-            Self::AgentUpdateFailed { agent, reason } => {
-                write!(f, "the update to agent {} failed: {reason}", agent.short())
-            }
-            Self::RolledBack { reason } => write!(f, "it rolled back its update: {reason}"),
-            Self::ManifestPending => f.write_str("it has not applied its latest manifest"),
-            Self::BrokenPath(path) => path.fmt(f),
-            Self::NotRegistered => f.write_str("Kubernetes has no Node object for it"),
-            Self::Condition { condition, message } => write!(f, "its Node reports {condition}: {message}"),
+fn describe_machine(state: MachineState, note: Option<&str>) -> String {
+    match state {
+        MachineState::Unknown => {
+            note.unwrap_or("the provider does not know the state of its machine").to_owned()
         }
+        _ => format!("its machine is {state}"),
     }
 }
 
@@ -293,10 +273,8 @@ fn cause(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus) ->
         return Some(describe_crash_loop(status));
     }
 
-    let failed = status
-        .checks
-        .iter()
-        .filter(|(check, result)| result.verdict != Verdict::Ok && renderer.is_health_check(name, check));
+    let health_checks = status.checks.iter().filter(|(check, _)| renderer.is_health_check(name, check));
+    let failed = health_checks.filter(|(_, result)| result.verdict != Verdict::Ok);
     let worst = failed
         .max_by_key(|(check, result)| (result.verdict == Verdict::Critical, result.verdict, Reverse(*check)));
     match worst {

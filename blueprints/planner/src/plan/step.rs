@@ -1,6 +1,5 @@
 //! Steps: the actions that the engine executes.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -143,150 +142,126 @@ pub struct EnsureStep {
 }
 
 /// Why a step is planned.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, derive_more::Display)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum StepReason {
     // Resources and machines.
+    #[display("does not exist")]
     Missing,
+    #[display("differs from the blueprint")]
     Drifted,
+    #[display("must fit the site's node count, which changes from {from} to {to}")]
     NodeCountChanged { from: u32, to: u32 },
+    #[display("is powered off")]
     PoweredOff,
+    #[display("{}", note.as_deref().unwrap_or("is not ready"))]
     NotReady { note: Option<String> },
+    #[display("is no longer declared")]
     Undeclared,
+    #[display("was being decommissioned, but is declared again")]
     Redeclared,
+    #[display("is being replaced")]
     Replaced,
+    #[display("is being replaced: its role changed from {from} to {to}")]
     RoleChanged { from: Role, to: Role },
+    #[display("its machine is gone")]
     MachineGone,
+    #[display("the drain timed out with {workload} of its workloads still running")]
     DrainTimeout { workload: u32 },
+    #[display("destroy")]
     Destroy,
 
     // Enrollment and keys.
+    #[display("its agent has not connected")]
     AgentUnreachable,
+    #[display("its agent needs a new certificate")]
     CertificateExpired,
+    #[display("it still uses the lost keyring")]
     LostKeyring,
+    #[display("{}", describe_renewal(*cause))]
     Renewal { cause: Renewal },
+    #[display("every node trusts the new keys, so they are used for signing from now on")]
     NewKeysTrusted,
+    #[display("every node has a certificate from the new CA, so the old CA is no longer trusted")]
     CertificatesReissued,
 
     // WireGuard.
+    #[display("the nodes, their addresses or their keys have changed")]
     PeersChanged,
+    #[display("the tunnel works on every node, so all traffic moves into it")]
     TunnelTested,
 
     // Restores.
+    #[display("every node has restored the backup")]
     RestoreComplete,
 
     // Membership. The executor is the member that carries out a change.
+    #[display("all masters are initial members")]
     InitialMembers,
+    #[display("{executor} will {change} {node}")]
     MemberChangeRequested { executor: NodeName, change: MemberChange, node: NodeName },
+    #[display("{executor} has finished changing the member list")]
     MemberChangeDone { executor: NodeName },
+    #[display("no member can {change} {node} now, so {executor} will remove {removed}")]
     MemberChangeSubstituted { executor: NodeName, change: MemberChange, node: NodeName, removed: NodeName },
+    #[display("{former} can no longer run the member operation, so {executor} takes over")]
     ExecutorReplaced { former: NodeName, executor: NodeName },
 
     // Manifests.
+    #[display("it will {change} {node}")]
     MemberOperation { change: MemberChange, node: NodeName },
+    #[display("its member operation was reassigned to another master")]
     MemberOperationReassigned,
+    #[display("components are ready to start")]
     ComponentsStarted,
+    #[display("its components change")]
     ComponentsChanged,
+    #[display("its agent changes")]
     AgentChanged,
+    #[display("its agent and its components change")]
     AgentAndComponentsChanged,
+    #[display("its keys change")]
     KeysChanged,
+    #[display("its keys change, which restarts the components that use them")]
     KeysChangedWithRestart,
+    #[display("it will be {want}")]
     Availability { want: Availability },
+    #[display("its live config changes, which restarts nothing")]
     LiveConfigChanged,
+    #[display("its manifest changes without restarting anything")]
     NoRestart,
+    #[display("its data is restored from a backup")]
     Restore,
+    #[display("it rolls back because {cause} in the same batch rolled back")]
     BatchRollback { cause: NodeName },
+    #[display("it became unreachable during its update, so the update is revoked")]
     ManifestRevoked,
 
     // Artifacts.
+    #[display("{missing} of {total} bundles are not uploaded yet")]
     MissingArtifacts { missing: usize, total: usize },
+    #[display("{count} components have packages")]
     PackagedComponents { count: usize },
+    #[display("{count} components are not pinned")]
     UnpinnedComponents { count: usize },
+    #[display("{count} bundles are not in the local cache")]
     MissingBundles { count: usize },
 
     // Software.
+    #[display("{count} layers")]
     ImageLayers { count: usize },
+    #[display("it is not in the local cache")]
     UncachedImage,
+    #[display("a registry does not have it")]
     ImageNotInRegistry,
+    #[display("{name} {version}")]
     Chart { name: String, version: String },
 }
 
-impl fmt::Display for StepReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = match self {
-            Self::Missing => "does not exist",
-            Self::Drifted => "differs from the blueprint",
-            Self::NodeCountChanged { from, to } => {
-                &format!("must fit the site's node count, which changes from {from} to {to}")
-            }
-            Self::PoweredOff => "is powered off",
-            Self::NotReady { note } => note.as_deref().unwrap_or("is not ready"),
-            Self::Undeclared => "is no longer declared",
-            Self::Redeclared => "was being decommissioned, but is declared again",
-            Self::Replaced => "is being replaced",
-            Self::RoleChanged { from, to } => {
-                &format!("is being replaced: its role changed from {from} to {to}")
-            }
-            Self::MachineGone => "its machine is gone",
-            Self::DrainTimeout { workload } => {
-                &format!("the drain timed out with {workload} of its workloads still running")
-            }
-            Self::Destroy => "destroy",
-            Self::AgentUnreachable => "its agent has not connected",
-            Self::CertificateExpired => "its agent needs a new certificate",
-            Self::LostKeyring => "it still uses the lost keyring",
-            Self::Renewal { cause: Renewal::Rotation } => "it needs a certificate from the new CA",
-            Self::Renewal { cause: Renewal::Expired } => "its certificate has expired",
-            Self::Renewal { cause: Renewal::ShortLived } => "its certificate would expire before the CA",
-            Self::NewKeysTrusted => {
-                "every node trusts the new keys, so they are used for signing from now on"
-            }
-            Self::CertificatesReissued => {
-                "every node has a certificate from the new CA, so the old CA is no longer trusted"
-            }
-            Self::PeersChanged => "the nodes, their addresses or their keys have changed",
-            Self::TunnelTested => "the tunnel works on every node, so all traffic moves into it",
-            Self::RestoreComplete => "every node has restored the backup",
-            Self::InitialMembers => "all masters are initial members",
-            Self::MemberChangeRequested { executor, change, node } => {
-                &format!("{executor} will {change} {node}")
-            }
-            Self::MemberChangeDone { executor } => {
-                &format!("{executor} has finished changing the member list")
-            }
-            Self::MemberChangeSubstituted { executor, change, node, removed } => {
-                &format!("no member can {change} {node} now, so {executor} will remove {removed}")
-            }
-            Self::ExecutorReplaced { former, executor } => {
-                &format!("{former} can no longer run the member operation, so {executor} takes over")
-            }
-            Self::MemberOperation { change, node } => &format!("it will {change} {node}"),
-            Self::MemberOperationReassigned => "its member operation was reassigned to another master",
-            Self::ComponentsStarted => "components are ready to start",
-            Self::ComponentsChanged => "its components change",
-            Self::AgentChanged => "its agent changes",
-            Self::AgentAndComponentsChanged => "its agent and its components change",
-            Self::KeysChanged => "its keys change",
-            Self::KeysChangedWithRestart => "its keys change, which restarts the components that use them",
-            Self::Availability { want } => &format!("it will be {want}"),
-            Self::LiveConfigChanged => "its live config changes, which restarts nothing",
-            Self::NoRestart => "its manifest changes without restarting anything",
-            Self::Restore => "its data is restored from a backup",
-            Self::BatchRollback { cause } => {
-                &format!("it rolls back because {cause} in the same batch rolled back")
-            }
-            Self::ManifestRevoked => "it became unreachable during its update, so the update is revoked",
-            Self::MissingArtifacts { missing, total } => {
-                &format!("{missing} of {total} bundles are not uploaded yet")
-            }
-            Self::PackagedComponents { count } => &format!("{count} components have packages"),
-            Self::UnpinnedComponents { count } => &format!("{count} components are not pinned"),
-            Self::MissingBundles { count } => &format!("{count} bundles are not in the local cache"),
-            Self::ImageLayers { count } => &format!("{count} layers"),
-            Self::UncachedImage => "it is not in the local cache",
-            Self::ImageNotInRegistry => "a registry does not have it",
-            Self::Chart { name, version } => &format!("{name} {version}"),
-        };
-        f.pad(text)
+fn describe_renewal(cause: Renewal) -> &'static str {
+    match cause {
+        Renewal::Rotation => "it needs a certificate from the new CA",
+        Renewal::Expired => "its certificate has expired",
+        Renewal::ShortLived => "its certificate would expire before the CA",
     }
 }

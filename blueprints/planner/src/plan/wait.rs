@@ -424,26 +424,20 @@ pub struct BlockedMemberChange {
 /// A condition that must hold before a membership change starts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
+#[derive(derive_more::Display)]
 pub enum MemberCondition {
+    #[display("a majority of the members to be healthy")]
     Majority,
+    #[display("every other member to be healthy")]
     OtherMembers,
+    #[display("the rollout on the masters to finish")]
     MasterRollout,
+    #[display("every node to receive its live config")]
     LiveConfig,
+    #[display("a healthy member that has not just rolled back")]
     Executor,
+    #[display("{}", gate.describe(gate.node.as_str()))]
     UpgradeGate { gate: Box<UpgradeGate> },
-}
-
-impl fmt::Display for MemberCondition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Majority => f.pad("a majority of the members to be healthy"),
-            Self::OtherMembers => f.pad("every other member to be healthy"),
-            Self::MasterRollout => f.pad("the rollout on the masters to finish"),
-            Self::LiveConfig => f.pad("every node to receive its live config"),
-            Self::Executor => f.pad("a healthy member that has not just rolled back"),
-            Self::UpgradeGate { gate } => f.pad(&gate.describe(gate.node.as_str())),
-        }
-    }
 }
 
 /// A check that must pass on a master before another master is changed.

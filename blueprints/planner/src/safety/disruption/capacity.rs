@@ -13,29 +13,24 @@ use crate::observed::{Heartbeat, Observed};
 use crate::plan::{Action, Plan};
 
 /// Why a node is down, as opposed to a single component on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(super) enum DownReason {
+    #[display("its machine is off")]
     Off,
+    #[display("its machine is paused")]
     Paused,
+    #[display("its machine does not exist")]
     Gone,
     /// The node's existing host still runs another node.
+    #[display("its host still runs another node")]
     Occupied,
+    #[display("its agent has not connected")]
     NeverConnected,
+    #[display("its agent is unreachable")]
     Unreachable,
 }
 
 impl DownReason {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Off => "its machine is off",
-            Self::Paused => "its machine is paused",
-            Self::Gone => "its machine does not exist",
-            Self::Occupied => "its host still runs another node",
-            Self::NeverConnected => "its agent has not connected",
-            Self::Unreachable => "its agent is unreachable",
-        }
-    }
-
     /// Whether creating or powering on the machine brings the node back.
     fn ends_with_machine(self) -> bool {
         matches!(self, Self::Off | Self::Gone | Self::Occupied)
@@ -162,10 +157,8 @@ impl<'a> ClusterCapacity<'a> {
         let entry = self.nodes.get(&manifest.node);
         let components = entry.into_iter().flat_map(|entry| &entry.components);
         components.filter_map(|(name, state)| {
-            manifest
-                .component(name)
-                .is_none_or(|target| manifest.desired_digest(target) != state.applied)
-                .then_some(*name)
+            let wanted = manifest.component(name).map(|target| manifest.desired_digest(target));
+            (wanted != Some(state.applied)).then_some(*name)
         })
     }
 
@@ -275,7 +268,7 @@ impl<'a> NodeCapacity<'a> {
     /// Why the node, or the given component on it, is not serving, if known.
     pub(super) fn not_serving_reason(&self, component: Option<&ComponentName>) -> Option<String> {
         if let Some(down) = self.down {
-            return Some(down.as_str().to_owned());
+            return Some(down.to_string());
         }
         let mut selected =
             self.components.iter().filter(|(name, _)| component.is_none_or(|only| **name == only));
