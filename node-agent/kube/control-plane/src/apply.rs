@@ -17,6 +17,7 @@ use castrum_kube_api::records::recorded;
 use castrum_kube_runtime::api::{self, delete_object, only};
 use castrum_kube_runtime::controller::{Lenient, RESYNC};
 use castrum_kube_runtime::files::read_text;
+use castrum_kube_runtime::json::contains;
 use castrum_kube_runtime::status::{StatusFile, describe};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams};
@@ -117,6 +118,7 @@ fn plan<'a>(desired: &'a [Object], live: &'a [Object], owner_key: &str) -> Vec<(
             Some(live) if digest(live) == digest(object) => {
                 let mut labels = object.body.labels().iter();
                 let has_labels = labels.all(|(key, value)| live.body.labels().get(key) == Some(value));
+                // The API server adds defaults.
                 if !has_labels || !contains(&live.body.data, &object.body.data) {
                     actions.push((Action::Revert, object));
                 }
@@ -135,19 +137,6 @@ fn plan<'a>(desired: &'a [Object], live: &'a [Object], owner_key: &str) -> Vec<(
         }
     }
     actions
-}
-
-/// Whether `live` has every field of `desired`. The API server adds defaults.
-fn contains(live: &Value, desired: &Value) -> bool {
-    match (live, desired) {
-        (Value::Object(live), Value::Object(desired)) => {
-            desired.iter().all(|(key, value)| live.get(key).is_some_and(|live| contains(live, value)))
-        }
-        (Value::Array(live), Value::Array(desired)) => {
-            live.len() == desired.len() && live.iter().zip(desired).all(|(live, value)| contains(live, value))
-        }
-        _ => live == desired,
-    }
 }
 
 /// What a `ConfigMap` remembers for each owner.

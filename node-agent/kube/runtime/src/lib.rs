@@ -5,6 +5,7 @@ pub mod controller;
 pub mod events;
 pub mod eviction;
 pub mod files;
+pub mod json;
 pub mod lease;
 pub mod public_agents;
 pub mod server;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use castrum_kube_runtime::files::{rename_durably, replace_file};
-use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
+use castrum_kube_runtime::json::contains;
+use serde_json::{Value, json};
 
 use super::desired::Network;
 
@@ -18,64 +18,33 @@ pub(super) const VERSION: &str = "1.0.0";
 const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 const FILE: &str = "10-castrum.conflist";
 
-#[derive(PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ConfigList {
-    cni_version: String,
-    name: String,
-    plugins: Vec<Plugin>,
-}
+/// Two standard plugins, which the component `containerd` installs under a prefix.
+const PTP: &str = "castrum-ptp";
+const PORTMAP: &str = "castrum-portmap";
 
-/// The standard plugins, which the component `containerd` installs under a prefix.
-#[derive(PartialEq, Serialize, Deserialize)]
-#[serde(tag = "type")]
-enum Plugin {
-    #[serde(rename = "castrum-ptp")]
-    Ptp { mtu: u32, ipam: Ipam },
-    #[serde(rename = "castrum-portmap")]
-    Portmap { capabilities: Capabilities },
-    #[serde(other)]
-    Other,
-}
-
-#[derive(PartialEq, Serialize, Deserialize)]
-#[serde(tag = "type", rename_all_fields = "camelCase")]
-enum Ipam {
-    #[serde(rename = "castrum-host-local")]
-    HostLocal { data_dir: PathBuf, subnet: Ipv4Net, routes: Vec<Route> },
-}
-
-#[derive(PartialEq, Serialize, Deserialize)]
-struct Route {
-    dst: Ipv4Net,
-}
-
-#[derive(PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Capabilities {
-    port_mappings: bool,
-}
-
-fn desired(network: &Network) -> ConfigList {
-    let ipam = Ipam::HostLocal {
+fn desired(network: &Network) -> Value {
+    let ipam = json!({
+        "type": "castrum-host-local",
         // A reboot ends all pods, so it must also free their addresses.
-        data_dir: "/run/castrum-ipam".into(),
-        subnet: network.own_range,
-        routes: vec![Route { dst: Ipv4Net::default() }],
-    };
-    let plugins = vec![
-        Plugin::Ptp { mtu: network.mtu, ipam },
-        Plugin::Portmap { capabilities: Capabilities { port_mappings: true } },
-    ];
-    ConfigList { cni_version: VERSION.to_owned(), name: NETWORK_NAME.to_owned(), plugins }
+        "dataDir": "/run/castrum-ipam",
+        "subnet": network.own_range,
+        "routes": [{ "dst": "0.0.0.0/0" }],
+    });
+    let plugins = json!([
+        { "type": PTP, "mtu": network.mtu, "ipam": ipam },
+        { "type": PORTMAP, "capabilities": { "portMappings": true } },
+    ]);
+    json!({ "cniVersion": VERSION, "name": NETWORK_NAME, "plugins": plugins })
 }
 
 /// Whether `text` is the desired configuration, apart from other plugins. Service meshes append theirs to the file.
-fn is_current(text: &str, desired: &ConfigList) -> bool {
-    serde_json::from_str(text).is_ok_and(|mut found: ConfigList| {
-        found.plugins.retain(|plugin| *plugin != Plugin::Other);
-        found == *desired
-    })
+fn is_current(text: &str, desired: &Value) -> bool {
+    let mut found: Value = serde_json::from_str(text).unwrap_or_default();
+    if let Some(plugins) = found.get_mut("plugins").and_then(Value::as_array_mut) {
+        // A plugin without a type is no valid addition, and so counts as drift.
+        plugins.retain(|plugin| matches!(plugin["type"].as_str(), Some(PTP | PORTMAP) | None));
+    }
+    contains(&found, desired)
 }
 
 pub(super) fn ensure(network: &Network) -> Result<()> {
@@ -139,6 +108,7 @@ mod tests {
         assert!(is_current(&text, &desired));
         assert!(is_current(&appended, &desired));
         assert!(!is_current(&text.replace("1450", "1500"), &desired));
+        assert!(!is_current(&appended.replace(r#""type":"istio-cni","#, ""), &desired));
         assert!(!is_current("", &desired));
     }
 }
