@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use castrum_kube_runtime::files::read_text;
 
 pub const PORT: u16 = 5000;
 
@@ -18,8 +19,6 @@ pub struct Masters {
 
 impl Masters {
     pub fn peers(&self) -> Result<Vec<IpAddr>> {
-        let text = std::fs::read_to_string(&self.peers)
-            .with_context(|| format!("failed to read {}", self.peers.display()))?;
-        text.split_whitespace().map(|peer| Ok(peer.parse()?)).collect()
+        read_text(&self.peers)?.split_whitespace().map(|peer| Ok(peer.parse()?)).collect()
     }
 }

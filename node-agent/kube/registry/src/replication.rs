@@ -1,4 +1,4 @@
-//! Copies missing images from the other masters. Images are not in backups, so the status is an upgrade gate: no master
+//! Copies missing images from the other masters. A cluster may have no backups, so the status is an upgrade gate: no master
 //! is replaced while another one lacks its images.
 
 use std::collections::{BTreeMap, BTreeSet};
