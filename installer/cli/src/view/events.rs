@@ -190,14 +190,14 @@ pub(super) fn by_user(user: Option<&str>) -> String {
 /// One run in the journal.
 #[derive(Serialize, JsonSchema)]
 pub struct RunInfo<'a> {
-    run: &'a str,
-    command: &'a str,
+    pub(super) run: &'a str,
+    pub(super) command: &'a str,
     /// The administrator's name, or else `LOGIN@HOST`.
-    user: Option<&'a str>,
-    started: Timestamp,
+    pub(super) user: Option<&'a str>,
+    pub(super) started: Timestamp,
     total_ms: u64,
     /// The exit code; null if the run has not finished.
-    code: Option<u8>,
+    pub(super) code: Option<u8>,
     running: bool,
 }
 

@@ -27,6 +27,7 @@ use serde_json::Value;
 use super::events::RunInfo;
 use super::graph::Vertex;
 use super::style;
+use super::timeline::Timeline;
 
 pub use lists::*;
 pub use plan::*;
@@ -78,7 +79,7 @@ pub enum Document<'a> {
     /// `run waits`.
     Waits(Waits<'a>),
     /// `run timeline`.
-    Timeline(Timeline<'a>),
+    Timeline(&'a Timeline),
     /// `run list`.
     Runs { items: &'a [RunInfo<'a>] },
     /// `watch`.

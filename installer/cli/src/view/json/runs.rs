@@ -1,14 +1,12 @@
 //! Runs, and what they wait for.
 
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_model::status::Phase;
 use castrum_planner::plan::{Condition, Subject, WaitReason, WithText};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::status::Cluster;
 use crate::view::logs::Log;
-use crate::view::timeline::SpanOutcome;
 
 #[derive(Serialize, JsonSchema)]
 pub struct Wait<'a> {
@@ -36,53 +34,6 @@ pub struct Waits<'a> {
     pub run: bool,
     pub steps: usize,
     pub waits: Vec<Wait<'a>>,
-}
-
-#[derive(Serialize, JsonSchema)]
-pub struct PhaseChange {
-    pub phase: Phase,
-    pub at_ms: u64,
-}
-
-/// Its times count from the start of the run.
-#[derive(Serialize, JsonSchema)]
-pub struct Span<'a> {
-    pub kind: &'a str,
-    pub label: &'a str,
-    pub start_ms: u64,
-    pub end_ms: u64,
-    pub state: SpanOutcome,
-    pub phases: Vec<PhaseChange>,
-}
-
-#[derive(Serialize, JsonSchema)]
-pub struct Lane<'a> {
-    pub node: Option<&'a String>,
-    pub spans: Vec<Span<'a>>,
-}
-
-/// A span on the critical path.
-#[derive(Serialize, JsonSchema)]
-pub struct CriticalSpan<'a> {
-    pub node: Option<&'a String>,
-    pub kind: &'a str,
-    pub label: &'a str,
-    pub idle_ms: u64,
-    pub duration_ms: u64,
-}
-
-#[derive(Serialize, JsonSchema)]
-pub struct Timeline<'a> {
-    pub run: &'a str,
-    pub command: &'a str,
-    /// The administrator's name, or else `LOGIN@HOST`.
-    pub user: Option<&'a str>,
-    pub started: Timestamp,
-    pub total_ms: u64,
-    pub finished: bool,
-    pub code: Option<u8>,
-    pub lanes: Vec<Lane<'a>>,
-    pub critical: Vec<CriticalSpan<'a>>,
 }
 
 #[derive(Serialize, JsonSchema)]

@@ -145,7 +145,7 @@ fn finished_run_is_drawn_as_text_json_and_svg() {
 fn critical_path_follows_dependencies() {
     let case = small();
     let timeline = timeline(&apply_events(), Some(&case.stack)).unwrap();
-    let labels: Vec<_> = timeline.critical.iter().map(|link| timeline.span(link).1.label.clone()).collect();
+    let labels: Vec<_> = timeline.critical.iter().map(|link| link.label.clone()).collect();
     assert_eq!(labels.last().map(String::as_str), Some("edge"));
     assert_eq!(labels.first().map(String::as_str), Some("ensure here/image/debian-13"));
     let at = |name: &str| labels.iter().position(|label| label == name).unwrap();

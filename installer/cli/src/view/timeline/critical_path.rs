@@ -6,32 +6,28 @@
 use std::collections::BTreeMap;
 
 use castrum_config::stack::Stack;
-use castrum_model::names::Timestamp;
 use castrum_planner::plan::StepId;
 
-use super::{Kind, Lane, Link, Span, SpanOutcome, Timeline};
+use super::{CriticalSpan, Kind, Lane, Span, SpanIndex, SpanOutcome, Timeline};
 
 /// A span still counts as the cause of another if it ends at most this long after the other starts.
 const SLACK_MS: u64 = 60;
 /// An upper bound on the length of the critical path.
 const MAX_PATH_LEN: usize = 200;
 
-/// The index of a lane, and of a span in that lane.
-type SpanIndex = (usize, usize);
-
 /// The spans that completed successfully, indexed by end time.
 struct CompletedSpans<'a> {
     timeline: &'a Timeline,
     stack: Option<&'a Stack>,
-    by_end: BTreeMap<Timestamp, Vec<SpanIndex>>,
+    by_end: BTreeMap<u64, Vec<SpanIndex>>,
 }
 
-pub(super) fn chain(timeline: &Timeline, stack: Option<&Stack>) -> Vec<Link> {
+pub(super) fn chain(timeline: &Timeline, stack: Option<&Stack>) -> Vec<CriticalSpan> {
     let mut ended = CompletedSpans { timeline, stack, by_end: BTreeMap::new() };
     for (at, lane) in timeline.lanes.iter().enumerate() {
-        let done = lane.spans.iter().enumerate().filter(|(_, span)| span.outcome == SpanOutcome::Done);
+        let done = lane.spans.iter().enumerate().filter(|(_, span)| span.state == SpanOutcome::Done);
         for (index, span) in done {
-            ended.by_end.entry(span.end).or_default().push((at, index));
+            ended.by_end.entry(span.end_ms).or_default().push((at, index));
         }
     }
     let mut indexes: Vec<SpanIndex> = Vec::new();
@@ -44,43 +40,40 @@ pub(super) fn chain(timeline: &Timeline, stack: Option<&Stack>) -> Vec<Link> {
     links(timeline, &indexes)
 }
 
-fn links(timeline: &Timeline, indexes: &[SpanIndex]) -> Vec<Link> {
-    let mut reached = timeline.started;
-    let link = |&(lane, span): &SpanIndex| {
-        let current = &timeline.lanes[lane].spans[span];
-        let idle = current.start.since(reached);
-        reached = reached.max(current.end);
-        Link { lane, span, idle }
+fn links(timeline: &Timeline, indexes: &[SpanIndex]) -> Vec<CriticalSpan> {
+    let mut reached = 0;
+    let link = |&index: &SpanIndex| {
+        let (lane, span) = timeline.span(index);
+        let idle_ms = span.start_ms.saturating_sub(reached);
+        reached = span.end_ms.max(reached);
+        let node = lane.node.clone();
+        let label = span.label.clone();
+        CriticalSpan { node, kind: span.kind, label, idle_ms, duration_ms: span.length(), index }
     };
     indexes.iter().map(link).collect()
 }
 
 impl CompletedSpans<'_> {
-    fn at(&self, index: SpanIndex) -> (&Lane, &Span) {
-        let (lane, span) = index;
-        (&self.timeline.lanes[lane], &self.timeline.lanes[lane].spans[span])
-    }
-
     /// Returns the span that ended last. Among spans that ended together, a component is preferred.
     fn last(&self) -> Option<SpanIndex> {
         let (_, indexes) = self.by_end.iter().next_back()?;
-        indexes.iter().copied().max_by_key(|index| self.at(*index).1.kind)
+        indexes.iter().copied().max_by_key(|index| self.timeline.span(*index).1.kind)
     }
 
     /// Returns the latest-ending span that the span at `index` may have waited for.
     fn before(&self, index: SpanIndex) -> Option<SpanIndex> {
-        let (lane, span) = self.at(index);
-        let until = Timestamp(span.start.0.saturating_add(SLACK_MS));
+        let (lane, span) = self.timeline.span(index);
+        let until = span.start_ms.saturating_add(SLACK_MS);
         let is_cause = |other: &SpanIndex| {
-            let (other_lane, candidate) = self.at(*other);
+            let (other_lane, candidate) = self.timeline.span(*other);
             *other != index
-                && candidate.start < span.start.max(Timestamp(1))
+                && candidate.start_ms < span.start_ms
                 && self.may_depend_on(lane, span, other_lane, candidate)
         };
         // Among spans that ended at the same time, prefer one on the same node, then the longest.
         let preference = |other: &SpanIndex| {
-            let (other_lane, candidate) = self.at(*other);
-            (other_lane.name == lane.name, candidate.length())
+            let (other_lane, candidate) = self.timeline.span(*other);
+            (other_lane.node == lane.node, candidate.length())
         };
         let mut latest_first = self.by_end.range(..=until).rev();
         latest_first.find_map(|(_, indexes)| indexes.iter().copied().filter(is_cause).max_by_key(preference))
@@ -88,16 +81,16 @@ impl CompletedSpans<'_> {
 
     /// Whether `span` can have waited for `other`.
     fn may_depend_on(&self, lane: &Lane, span: &Span, other_lane: &Lane, other: &Span) -> bool {
-        let same = lane.name == other_lane.name;
+        let same = lane.node == other_lane.node;
         match span.kind {
             // A machine waits for shared resources, and for the master machines whose addresses are in its
             // user data.
-            Kind::Machine => matches!(other.kind, Kind::Machine) || other_lane.name.is_empty(),
+            Kind::Machine => matches!(other.kind, Kind::Machine) || other_lane.node.is_none(),
             Kind::Boot => same && other.kind != Kind::Component,
             Kind::Step if matches!(span.step, Some(StepId::Enroll { .. })) => {
-                same && other.kind != Kind::Component || other_lane.name.is_empty()
+                same && other.kind != Kind::Component || other_lane.node.is_none()
             }
-            Kind::Step if matches!(span.step, Some(StepId::Ensure { .. })) => other_lane.name.is_empty(),
+            Kind::Step if matches!(span.step, Some(StepId::Ensure { .. })) => other_lane.node.is_none(),
             Kind::Step => true,
             // A component waits for its manifest, which in turn waits for the component's dependencies.
             Kind::Component if same => {

@@ -2,12 +2,11 @@
 
 use std::fmt::Write as _;
 
-use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_state::text::utc;
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{Kind, Lane, MAX_NODE_ROWS, Span, SpanOutcome, Timeline};
+use super::{CriticalSpan, Kind, Lane, MAX_NODE_ROWS, Span, SpanOutcome, Timeline};
 use crate::view::style::{duration, svg_header, xml};
 
 /// With more nodes than this, components share their node's row.
@@ -35,8 +34,8 @@ struct Row {
 struct SvgBar {
     class: &'static str,
     open: bool,
-    from: Timestamp,
-    to: Timestamp,
+    from: u64,
+    to: u64,
     title: String,
     critical: bool,
 }
@@ -47,7 +46,7 @@ pub fn timeline_svg(timeline: &Timeline) -> String {
     let bottom = TOP + ROW * rows.len() as u64;
     let height = bottom + 70 + 16 * chain.len() as u64;
     let width = LEFT + CHART + 90;
-    let title = format!("{} {}: {}", timeline.verb, timeline.run, duration(timeline.total()));
+    let title = format!("{} {}: {}", timeline.command, timeline.run, duration(timeline.total_ms));
     let mut out = svg_header(width, height, &title, &description(timeline), STYLE);
     out.push_str("<rect class=\"bg\" width=\"100%\" height=\"100%\"/>\n");
     let _ = writeln!(out, "<text class=\"h\" x=\"12\" y=\"24\">{}</text>", xml(&title));
@@ -67,17 +66,14 @@ pub fn timeline_svg(timeline: &Timeline) -> String {
 }
 
 fn description(timeline: &Timeline) -> String {
-    let end = match timeline.code {
-        Some(code) => format!("exit code {code}"),
-        None => "unfinished: killed or still running".to_owned(),
-    };
+    let (_, end) = timeline.ending();
     format!("{} nodes, started at {}, {end}", timeline.nodes().count(), utc(timeline.started))
 }
 
 fn critical_path_lines(timeline: &Timeline) -> Vec<String> {
-    let line = |link| {
-        let (lane, span) = timeline.span(link);
-        let offset = duration(span.start.since(timeline.started));
+    let line = |link: &CriticalSpan| {
+        let (lane, span) = timeline.span(link.index);
+        let offset = duration(span.start_ms);
         format!("+{offset}  {}{}, {}", span.label, lane.location(), duration(span.length()))
     };
     let lines = timeline.critical.iter().map(line);
@@ -92,8 +88,7 @@ fn rows(timeline: &Timeline) -> Vec<Row> {
     }
     let mut rows = Vec::new();
     for (at, lane) in timeline.lanes.iter().enumerate() {
-        let critical =
-            |index: usize| timeline.critical.iter().any(|link| (link.lane, link.span) == (at, index));
+        let critical = |index: usize| timeline.critical.iter().any(|link| link.index == (at, index));
         rows.extend(lane_rows(lane, count <= MAX_NODES_WITH_COMPONENT_ROWS, &critical));
     }
     rows
@@ -109,14 +104,14 @@ fn summary(lane: &Lane) -> Vec<SvgBar> {
     let kinds = [(Kind::Component, "all"), (Kind::Boot, "boot"), (Kind::Machine, "machine")];
     let bars = kinds.into_iter().filter_map(|(kind, class)| {
         let (from, to, open) = lane.extent(kind)?;
-        let title = format!("{}: {kind} {}", lane.name, duration(to.since(from)));
+        let title = format!("{}: {kind} {}", lane.name(), duration(to.saturating_sub(from)));
         Some(SvgBar { class, open, from, to, title, critical: false })
     });
     bars.collect()
 }
 
 fn lane_rows(lane: &Lane, detailed: bool, critical: &dyn Fn(usize) -> bool) -> Vec<Row> {
-    let label = if lane.name.is_empty() { "cluster".to_owned() } else { lane.name.clone() };
+    let label = lane.node.as_deref().unwrap_or("cluster").to_owned();
     if !detailed {
         return vec![Row { label, indent: false, bars: summary(lane) }];
     }
@@ -137,15 +132,15 @@ fn lane_rows(lane: &Lane, detailed: bool, critical: &dyn Fn(usize) -> bool) -> V
 }
 
 fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<SvgBar> {
-    let open = span.outcome == SpanOutcome::Open;
+    let open = span.state == SpanOutcome::Open;
     let name = lane.location();
     if span.kind != Kind::Component {
         let class = if lane.failed(span) { "fail" } else { span.kind.into() };
         let title = format!("{}{name}: {}", span.label, duration(span.length()));
-        return vec![SvgBar { class, open, from: span.start, to: span.end, title, critical }];
+        return vec![SvgBar { class, open, from: span.start_ms, to: span.end_ms, title, critical }];
     }
-    let bar = |(phase, from, to): (Phase, Timestamp, Timestamp)| {
-        let title = format!("{}{name}: {phase} for {}", span.label, duration(to.since(from)));
+    let bar = |(phase, from, to): (Phase, u64, u64)| {
+        let title = format!("{}{name}: {phase} for {}", span.label, duration(to.saturating_sub(from)));
         SvgBar { class: class(phase), open, from, to, title, critical }
     };
     span.startup_phases().map(bar).collect()
@@ -161,9 +156,9 @@ fn class(phase: Phase) -> &'static str {
     }
 }
 
-fn x(timeline: &Timeline, at: Timestamp) -> u64 {
-    let total = timeline.total().max(1);
-    LEFT + at.since(timeline.started).min(total) * CHART / total
+fn x(timeline: &Timeline, at: u64) -> u64 {
+    let total = timeline.total_ms.max(1);
+    LEFT + at.min(total) * CHART / total
 }
 
 fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
@@ -195,13 +190,13 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
 }
 
 fn grid(out: &mut String, timeline: &Timeline, bottom: u64) {
-    let total = timeline.total().max(1);
+    let total = timeline.total_ms.max(1);
     for fifth in 0..=5 {
-        let at = Timestamp(timeline.started.0 + total * fifth / 5);
+        let at = total * fifth / 5;
         let x = x(timeline, at);
         let top = TOP - 4;
         let y = bottom + 16;
-        let label = duration(at.since(timeline.started));
+        let label = duration(at);
         let _ = writeln!(out, "<line class=\"grid\" x1=\"{x}\" y1=\"{top}\" x2=\"{x}\" y2=\"{bottom}\"/>");
         let _ =
             writeln!(out, "<text class=\"dim\" x=\"{x}\" y=\"{y}\" text-anchor=\"middle\">{label}</text>");

@@ -1,6 +1,5 @@
 //! Draws a timeline as text. Letters mark the activities, so it is readable without colour.
 
-use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::plan::StepId;
 use castrum_state::text::utc;
@@ -45,15 +44,11 @@ pub fn timeline_text(timeline: &Timeline, opts: &Opts) -> String {
 
 /// Returns the headline: the run's id, duration and result.
 pub(crate) fn headline(timeline: &Timeline, opts: &Opts) -> String {
-    let end = match timeline.code {
-        Some(0) => paint(opts.color, Tone::Good, "exit code 0"),
-        Some(code) => paint(opts.color, Tone::Bad, &format!("exit code {code}")),
-        None => paint(opts.color, Tone::Warn, "unfinished: killed or still running"),
-    };
-    let verb = &timeline.verb;
-    let run = &timeline.run;
+    let (tone, end) = timeline.ending();
+    let end = paint(opts.color, tone, &end);
+    let Timeline { command, run, .. } = timeline;
     let by = by_user(timeline.user.as_deref());
-    format!("{verb} {run}{by} at {}: {}, {end}", utc(timeline.started), duration(timeline.total()))
+    format!("{command} {run}{by} at {}: {}, {end}", utc(timeline.started), duration(timeline.total_ms))
 }
 
 /// One chart line: a name, a bar and a duration.
@@ -118,21 +113,20 @@ struct Scale<'a> {
 }
 
 impl Scale<'_> {
-    fn cell(&self, at: Timestamp) -> usize {
-        let elapsed = at.since(self.timeline.started);
-        let total = self.timeline.total().max(1);
+    fn cell(&self, at: u64) -> usize {
+        let total = self.timeline.total_ms.max(1);
         let cells = self.cells as u64;
-        usize::try_from(elapsed.min(total) * cells / total).unwrap_or(self.cells)
+        usize::try_from(at.min(total) * cells / total).unwrap_or(self.cells)
     }
 
-    fn paint(&self, cells: &mut [char], from: Timestamp, to: Timestamp, letter: char) {
+    fn paint(&self, cells: &mut [char], from: u64, to: u64, letter: char) {
         let first = self.cell(from).min(self.cells - 1);
         let end = self.cell(to).clamp(first + 1, self.cells);
         cells[first..end].fill(letter);
     }
 
     fn axis(&self, names: usize) -> String {
-        let total = duration(self.timeline.total());
+        let total = duration(self.timeline.total_ms);
         format!("{} 0{total:>width$}", " ".repeat(names), width = self.cells.saturating_sub(1))
     }
 
@@ -152,9 +146,8 @@ impl Scale<'_> {
             }
         }
 
-        let end = lane.spans.iter().map(|span| span.end).max().unwrap_or(self.timeline.started);
-        let took = duration(end.since(self.timeline.started));
-        Bar { name: lane.name.clone(), cells, took, bad }
+        let end = lane.spans.iter().map(|span| span.end_ms).max().unwrap_or(0);
+        Bar { name: lane.name().to_owned(), cells, took: duration(end), bad }
     }
 
     fn group(&self, name: &str, lanes: &[&Lane]) -> Bar {
@@ -165,15 +158,15 @@ impl Scale<'_> {
     /// Draws the bar of a step that changes a release. Returns `None` for any other span.
     fn release(&self, span: &Span) -> Option<Bar> {
         let Some(StepId::Release { name, .. }) = &span.step else { return None };
-        let end_marker = match span.outcome {
+        let end_marker = match span.state {
             SpanOutcome::Done => '|',
             SpanOutcome::Failed => 'x',
             SpanOutcome::Open => '>',
         };
         let mut cells = vec!['.'; self.cells];
-        self.paint(&mut cells, span.start, span.end, 'r');
-        self.paint(&mut cells, span.end, span.end, end_marker);
-        let bad = span.outcome != SpanOutcome::Done;
+        self.paint(&mut cells, span.start_ms, span.end_ms, 'r');
+        self.paint(&mut cells, span.end_ms, span.end_ms, end_marker);
+        let bad = span.state != SpanOutcome::Done;
         Some(Bar { name: name.to_string(), cells, took: duration(span.length()), bad })
     }
 
@@ -184,11 +177,11 @@ impl Scale<'_> {
             for (phase, from, to) in span.startup_phases() {
                 self.paint(&mut cells, from, to, letter(phase));
             }
-            let end_marker = if span.outcome == SpanOutcome::Done { '|' } else { '>' };
-            self.paint(&mut cells, span.end, span.end, end_marker);
+            let end_marker = if span.state == SpanOutcome::Done { '|' } else { '>' };
+            self.paint(&mut cells, span.end_ms, span.end_ms, end_marker);
         }
         let took = spans.iter().map(|span| span.length()).sum();
-        let bad = spans.last().is_some_and(|span| span.outcome == SpanOutcome::Failed);
+        let bad = spans.last().is_some_and(|span| span.state == SpanOutcome::Failed);
         Bar { name: format!("  {label}"), cells, took: duration(took), bad }
     }
 }
@@ -212,17 +205,17 @@ pub(crate) fn critical_lines(timeline: &Timeline, opts: &Opts) -> String {
         text.line(&paint(opts.color, Tone::Bold, "Critical path:"));
     }
     for link in &timeline.critical {
-        let (lane, span) = timeline.span(link);
+        let (lane, span) = timeline.span(link.index);
         let location = lane.location();
-        let idle = (link.idle >= 1000).then(|| format!(", after {} of waiting", duration(link.idle)));
+        let idle = (link.idle_ms >= 1000).then(|| format!(", after {} of waiting", duration(link.idle_ms)));
         let idle = idle.unwrap_or_default();
-        let at = format!("+{}", duration(span.start.since(timeline.started)));
+        let at = format!("+{}", duration(span.start_ms));
         let row = format!("{at:>9}  {:>7}  {}{location}{idle}", duration(span.length()), span.label);
         text.wrapped(20, &row);
     }
     let open: Vec<_> = timeline.nodes().filter(|lane| lane.has_problem()).collect();
     if !open.is_empty() {
-        let names = ranges(open.iter().map(|lane| lane.name.as_str()), opts.limit(6));
+        let names = ranges(open.iter().map(|lane| lane.name()), opts.limit(6));
         let line = format!("{} with failed or unfinished work: {names}", counted(open.len(), "node"));
         text.styled(Tone::Warn, 2, &line);
     }
