@@ -4,6 +4,7 @@ use castrum_model::manifest::FAILING_CHECK_SECONDS;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::preflight::PREFLIGHT_RETRY_MS;
 use castrum_model::status::{CheckResult, Verdict};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::desired::Desired;
@@ -11,7 +12,7 @@ use crate::observed::{Heartbeat, Observed};
 use crate::plan::{Blocked, Condition};
 
 /// Timing and advice for one wait.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WaitExplanation {
     /// When the wait began. The node's own timestamp is used if it is earlier.
     pub since: Timestamp,

@@ -44,7 +44,7 @@ fn status_from_before_a_change_does_not_satisfy_a_wait() {
         let condition: Awaited = condition.parse().expect("a condition");
         let health =
             ClusterHealth::new(&fixture.desired, &fixture.observed, &ObservedApi::Skipped, fixture.now);
-        condition.evaluate(&fixture.desired, &health).met
+        condition.evaluate(&fixture.desired, &health).is_ok()
     };
     let conditions = ["healthy", "node/agents-1/healthy", "component/runtime"];
     assert!(conditions.iter().all(|condition| is_met(&fixture, condition)));

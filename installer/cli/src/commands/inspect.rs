@@ -24,7 +24,7 @@ use crate::terminal::Terminal;
 use crate::view::ClusterView;
 use crate::view::boot::boot_text;
 use crate::view::causes::causes_text;
-use crate::view::condition::{WaitCondition, WaitOutcome};
+use crate::view::condition::{Unmet, WaitCondition};
 use crate::view::diagnosis::diagnosis_text;
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::findings::{finding_lines, version_lines};
@@ -247,14 +247,16 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     let mut last_message = String::new();
     let mut awaited = "the first observation of the cluster".to_owned();
     let is_met = |health: &ClusterHealth| {
-        let WaitOutcome { met, awaited: pending, last_seen } = condition.evaluate(desired, health);
+        let Err(Unmet { awaited: pending, last_seen }) = condition.evaluate(desired, health) else {
+            return true;
+        };
         let text = format!("{condition}: waiting for {pending}; last observed: {last_seen}\n");
-        if !met && text != last_message {
+        if text != last_message {
             note(&text);
             last_message = text;
             awaited = pending;
         }
-        met
+        false
     };
     if !watcher.until(condition.needs_api().then_some(&context), is_met).await {
         drop(watcher);

@@ -1,6 +1,6 @@
 //! `castrum keys`.
 
-use castrum_engine::ops::{self, AdminCert, AdminCertOptions, KeyList};
+use castrum_engine::ops::{self, AdminCert, AdminCertOptions};
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_transport::command_line;
@@ -12,7 +12,7 @@ use crate::exit;
 use crate::output::{note, note_summary, print, print_json, print_result, print_view};
 use crate::terminal::Terminal;
 use crate::view::json::Document;
-use crate::view::keys::{KeysView, keys_json, keys_text};
+use crate::view::keys::{keys_json, keys_text};
 
 pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
     match args {
@@ -33,19 +33,9 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
 }
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
-    let KeyList { preview, keyring, authorities, administrators } =
-        ops::list_keys(context, &Terminal::new(global)).await?;
-    let keys = &preview.desired.keys;
-    let observed = &preview.observed;
-    let now = preview.clock.now();
-    let view = KeysView {
-        keys,
-        authorities: &authorities,
-        keyring: &keyring,
-        administrators: &administrators,
-        observed,
-    };
-    print_view(global, now, |opts| keys_text(&view, opts), || keys_json(&view, now));
+    let list = ops::list_keys(context, &Terminal::new(global)).await?;
+    let now = list.preview.clock.now();
+    print_view(global, now, |opts| keys_text(&list, opts), || keys_json(&list, now));
     Ok(exit::SUCCESS)
 }
 

@@ -30,16 +30,8 @@ pub fn backups_text(list: &BackupList, opts: &Opts) -> String {
         ]);
     }
     for entry in &list.unreadable {
-        let empty = || cell("");
-        table.row([
-            cell(&entry.name),
-            empty(),
-            empty(),
-            empty(),
-            empty(),
-            empty(),
-            toned(Tone::Bad, "unreadable"),
-        ]);
+        let known = [entry.name.as_str(), "", "", "", "", ""].map(cell);
+        table.row(known.into_iter().chain([toned(Tone::Bad, "unreadable")]));
     }
     table.render(opts)
 }

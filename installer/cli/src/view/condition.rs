@@ -82,14 +82,19 @@ fn short(text: &str) -> String {
     clean(text).chars().take(80).collect()
 }
 
-/// The result of evaluating a `wait-for` condition.
+/// Why a `wait-for` condition is not met.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WaitOutcome {
-    pub met: bool,
-    /// A description of the condition, with the progress if it is not met.
+pub struct Unmet {
+    /// A description of the condition, with its progress.
     pub awaited: String,
-    /// Why the first pending node does not meet the condition, or a node count if it is met.
+    /// Why the first pending node or release does not meet the condition.
     pub last_seen: String,
+}
+
+impl Unmet {
+    fn new(awaited: &str, last_seen: &str) -> Self {
+        Self { awaited: clean(awaited), last_seen: clean(last_seen) }
+    }
 }
 
 impl WaitCondition {
@@ -121,37 +126,33 @@ impl WaitCondition {
         !matches!(self, Self::Node(_) | Self::Component(_) | Self::Quorum)
     }
 
-    pub fn evaluate(&self, desired: &Desired, health: &ClusterHealth) -> WaitOutcome {
+    pub fn evaluate(&self, desired: &Desired, health: &ClusterHealth) -> Result<(), Unmet> {
         let nodes = |is_chosen: &dyn Fn(&NodeName) -> bool, awaited: &str| {
             let chosen = health.nodes.iter().filter(|(name, _)| is_chosen(name));
             outcome(chosen.map(|(name, node)| (name, node.main_problem())), awaited)
         };
-        let result = match self {
+        match self {
             Self::Healthy => {
-                let all = nodes(&|_| true, "every node to be healthy");
-                if all.met { releases(health, None) } else { all }
+                nodes(&|_| true, "every node to be healthy")?;
+                releases(health, None)?;
             }
-            Self::Platform => nodes(&|_| true, "every node to be healthy"),
+            Self::Platform => nodes(&|_| true, "every node to be healthy")?,
             Self::Role(role) => {
-                nodes(&|name| desired.nodes[name].role == *role, &format!("every {role} to be healthy"))
+                nodes(&|name| desired.nodes[name].role == *role, &format!("every {role} to be healthy"))?;
             }
-            Self::NodeHealthy(name) => nodes(&|other| other == name, &format!("{name} to be healthy")),
-            Self::Node(name) => outcome(
-                health.nodes.get(name).map(|node| (name, down_reason(node))),
-                &format!("the agent of {name} to report"),
-            ),
-            Self::Component(name) => component(desired, health, name),
-            Self::Quorum => quorum(desired, health),
-            Self::Release(name) => releases(health, Some(name)),
-        };
+            Self::NodeHealthy(name) => nodes(&|other| other == name, &format!("{name} to be healthy"))?,
+            Self::Node(name) => {
+                let node = health.nodes.get(name).map(|node| (name, down_reason(node)));
+                outcome(node, &format!("the agent of {name} to report"))?;
+            }
+            Self::Component(name) => component(desired, health, name)?,
+            Self::Quorum => quorum(desired, health)?,
+            Self::Release(name) => releases(health, Some(name))?,
+        }
 
         match &health.api_error {
-            Some(error) if result.met && self.needs_api() => WaitOutcome {
-                met: false,
-                awaited: "the Kubernetes API to answer".to_owned(),
-                last_seen: clean(error),
-            },
-            _ => result,
+            Some(error) if self.needs_api() => Err(Unmet::new("the Kubernetes API to answer", error)),
+            _ => Ok(()),
         }
     }
 }
@@ -174,7 +175,7 @@ fn component_problem(node: &NodeHealth, component: &ComponentName) -> Option<Str
     down_reason(node).or(problem.map(ToString::to_string))
 }
 
-fn component(desired: &Desired, health: &ClusterHealth, component: &ComponentName) -> WaitOutcome {
+fn component(desired: &Desired, health: &ClusterHealth, component: &ComponentName) -> Result<(), Unmet> {
     let problem = |node: &NodeHealth| {
         let outdated = node.problems.iter().find(|problem| problem.is_outdated());
         component_problem(node, component).or(outdated.map(ToString::to_string))
@@ -184,7 +185,7 @@ fn component(desired: &Desired, health: &ClusterHealth, component: &ComponentNam
     outcome(hosts.map(|(name, _)| (name, problem(&health.nodes[name]))), &awaited)
 }
 
-fn quorum(desired: &Desired, health: &ClusterHealth) -> WaitOutcome {
+fn quorum(desired: &Desired, health: &ClusterHealth) -> Result<(), Unmet> {
     let total = desired.masters().count();
     let needed = total / 2 + 1;
     for component in desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)) {
@@ -197,46 +198,34 @@ fn quorum(desired: &Desired, health: &ClusterHealth) -> WaitOutcome {
             let awaited = format!(
                 "{component} to be healthy on {needed} of {total} masters; it is healthy on {healthy}"
             );
-            let last_seen = clean(reasons.first().map_or("", String::as_str));
-            return WaitOutcome { met: false, awaited, last_seen };
+            return Err(Unmet::new(&awaited, reasons.first().map_or("", String::as_str)));
         }
     }
-    let awaited = "a majority of the masters".to_owned();
-    WaitOutcome { met: total > 0, awaited, last_seen: format!("{total} declared") }
+    if total == 0 { Err(Unmet::new("a majority of the masters", "0 declared")) } else { Ok(()) }
 }
 
 /// The condition that all releases, or only one, have no problem.
-fn releases(health: &ClusterHealth, only: Option<&ReleaseName>) -> WaitOutcome {
+fn releases(health: &ClusterHealth, only: Option<&ReleaseName>) -> Result<(), Unmet> {
     let mut chosen =
         health.releases.iter().filter(|(name, _)| only.is_none_or(|only| only.as_str() == *name));
-    match chosen.find_map(|(name, problems)| Some((name, problems.first()?))) {
-        Some((name, problem)) => WaitOutcome {
-            met: false,
-            awaited: clean(&format!("the release `{name}` to be healthy")),
-            last_seen: clean(&problem.to_string()),
-        },
-        None => WaitOutcome {
-            met: true,
-            awaited: "healthy releases".to_owned(),
-            last_seen: "no problem".to_owned(),
-        },
-    }
+    let unhealthy = chosen.find_map(|(name, problems)| Some((name, problems.first()?)));
+    let Some((name, problem)) = unhealthy else { return Ok(()) };
+    Err(Unmet::new(&format!("the release `{name}` to be healthy"), &problem.to_string()))
 }
 
 /// Combines per-node results. The condition is met if there is a node and none has a reason for failing it.
 fn outcome<'a>(
     nodes: impl IntoIterator<Item = (&'a NodeName, Option<String>)>,
     awaited: &str,
-) -> WaitOutcome {
+) -> Result<(), Unmet> {
     let nodes: Vec<_> = nodes.into_iter().collect();
     let total = nodes.len();
     let pending: Vec<_> = nodes.into_iter().filter_map(|(name, reason)| Some((name, reason?))).collect();
     let Some((first, first_reason)) = pending.first() else {
-        let last_seen = if total > 0 { format!("{total} of {total}") } else { "no matching node".to_owned() };
-        return WaitOutcome { met: total > 0, awaited: awaited.to_owned(), last_seen };
+        return if total == 0 { Err(Unmet::new(awaited, "no matching node")) } else { Ok(()) };
     };
     let ready = total - pending.len();
     let names = ranges(pending.iter().map(|(name, _)| *name), 4);
     let awaited = format!("{awaited}; {ready} of {total} ready, pending: {names}");
-    WaitOutcome { met: false, awaited, last_seen: clean(&format!("{first}: {first_reason}")) }
+    Err(Unmet::new(&awaited, &format!("{first}: {first_reason}")))
 }

@@ -144,15 +144,10 @@ pub fn waits_json(cluster: &ClusterView<'_>, query: WaitQuery<'_>, now: Timestam
         node: blocked.node.as_ref(),
         condition: &blocked.condition,
         waits_for: WithText::new(&blocked.waits_for),
-        since: explanation.since,
         last_seen: &blocked.last_seen,
-        last_seen_at: explanation.last_seen_at,
-        next_check: explanation.next_check,
-        timeout_seconds: explanation.timeout_seconds,
         stalled: blocked.stalled,
         needs_apply: query.needs_apply(blocked),
-        unblocks: explanation.unblocks,
-        command: explanation.command,
+        explanation,
         log: log_of(cluster, blocked),
     });
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use castrum_config::blueprint::NodeKind;
-use castrum_model::names::{ComponentName, GroupName, Role, SiteName, Timestamp};
+use castrum_model::names::{GroupName, Role, SiteName, Timestamp};
 use castrum_planner::desired::DesiredNode;
 use clap::ValueEnum;
 use serde_json::Value;
@@ -154,19 +154,6 @@ impl Filter {
         }
         kinds
     }
-
-    /// Whether a node of one of `kinds` runs the component.
-    fn matches_component(
-        kinds: &BTreeSet<NodeKind>,
-        cluster: &ClusterView<'_>,
-        name: &ComponentName,
-    ) -> bool {
-        cluster
-            .stack
-            .components
-            .get(name)
-            .is_none_or(|component| kinds.iter().any(|&kind| component.runs_on(kind)))
-    }
 }
 
 pub fn get_json(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Value {
@@ -187,7 +174,7 @@ pub fn get_text(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, opts
     let (heads, fields): (Vec<_>, Vec<_>) = kind.columns().iter().copied().unzip();
     let mut table = Table::new(&heads);
     for item in get_json(kind, cluster, filter, opts.now)["items"].as_array().into_iter().flatten() {
-        table.row(fields.iter().map(|field| field_cell(item, field)).collect::<Vec<_>>());
+        table.row(fields.iter().map(|field| field_cell(item, field)));
     }
     let noun = match kind {
         ListKind::Firewall => "firewall rules",

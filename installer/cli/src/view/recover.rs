@@ -3,6 +3,7 @@
 use castrum_planner::plan::Plan;
 use castrum_planner::recover::{Confidence, Finding};
 use castrum_state::text::clean;
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::Opts;
@@ -44,12 +45,8 @@ fn tone(confidence: Confidence) -> Tone {
 }
 
 fn summary(findings: &[Finding]) -> String {
-    use Confidence::{Ambiguous, Certain, Likely, Missing, Surplus, Unobserved};
-    let parts =
-        [Certain, Likely, Ambiguous, Missing, Unobserved, Surplus].into_iter().filter_map(|confidence| {
-            let count = findings.iter().filter(|finding| finding.confidence == confidence).count();
-            (count > 0).then(|| format!("{count} {confidence}"))
-        });
+    let counts = findings.iter().map(|finding| finding.confidence).sorted().dedup_with_count();
+    let parts = counts.map(|(count, confidence)| format!("{count} {confidence}"));
     format!("{}: {}.", counted(findings.len(), "resource"), comma_list(parts))
 }
 

@@ -256,7 +256,6 @@ fn exit_meaning(code: u8) -> &'static str {
     match code {
         0 => "done, and everything is healthy",
         1 => "the command failed",
-        2 => "the command succeeded and found differences",
         10 => "the blueprint is not valid",
         11 => "blocked by a preflight check, a permission or a quota",
         12 => "another command holds the lock",

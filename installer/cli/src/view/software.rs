@@ -106,18 +106,9 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan, sk
 /// Such as `2 releases to install, 1 to upgrade`. `None` if no release changes.
 pub(crate) fn plan_summary(plan: &SoftwarePlan) -> Option<String> {
     let mut parts: Vec<String> = Vec::new();
-    for action in [
-        ReleaseAction::Install,
-        ReleaseAction::Upgrade,
-        ReleaseAction::Adopt,
-        ReleaseAction::Repair,
-        ReleaseAction::Uninstall,
-    ] {
-        let count = plan.changes.iter().filter(|change| change.action == action).count();
-        if count > 0 {
-            let count = if parts.is_empty() { counted(count, "release") } else { count.to_string() };
-            parts.push(format!("{count} to {}", action.as_str()));
-        }
+    for (count, action) in plan.changes.iter().map(|change| change.action).sorted().dedup_with_count() {
+        let count = if parts.is_empty() { counted(count, "release") } else { count.to_string() };
+        parts.push(format!("{count} to {}", action.as_str()));
     }
     (!parts.is_empty()).then(|| parts.join(", "))
 }

@@ -47,8 +47,8 @@ impl Table {
         self
     }
 
-    pub(crate) fn row(&mut self, cells: impl Into<Vec<Cell>>) {
-        self.rows.push(cells.into());
+    pub(crate) fn row(&mut self, cells: impl IntoIterator<Item = Cell>) {
+        self.rows.push(cells.into_iter().collect());
     }
 
     /// Renders the table, or the line `placeholder` if the table has no rows.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::blueprint::NodeKind;
 use castrum_model::names::{ComponentName, ResourcePath, Timestamp};
 use castrum_model::resource::ObservedResource;
 use castrum_planner::desired::DesiredNode;
@@ -96,11 +97,17 @@ fn resource<'a>(cluster: &ClusterView<'a>, path: &'a ResourcePath) -> json::Reso
     }
 }
 
+/// Whether a node of one of `kinds` runs the component.
+fn runs_on_any(kinds: &BTreeSet<NodeKind>, cluster: &ClusterView<'_>, name: &ComponentName) -> bool {
+    let component = cluster.stack.components.get(name);
+    component.is_none_or(|component| kinds.iter().any(|&kind| component.runs_on(kind)))
+}
+
 pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::Wave<'a>> {
     let kinds = filter.kinds(cluster);
     let mut waves: BTreeMap<u32, Vec<&ComponentName>> = BTreeMap::new();
     for name in in_order(cluster) {
-        if Filter::matches_component(&kinds, cluster, name) {
+        if runs_on_any(&kinds, cluster, name) {
             waves.entry(wave(cluster, name)).or_default().push(name);
         }
     }
@@ -115,7 +122,7 @@ pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json:
 pub(super) fn packages<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::PinnedPackage<'a>> {
     let kinds = filter.kinds(cluster);
     let pinned = &cluster.record.pins.components;
-    let matching = pinned.iter().filter(|(name, _)| Filter::matches_component(&kinds, cluster, name));
+    let matching = pinned.iter().filter(|(name, _)| runs_on_any(&kinds, cluster, name));
     let items = matching.flat_map(|(name, locked)| {
         locked.packages.iter().map(move |package| json::PinnedPackage {
             component: name,

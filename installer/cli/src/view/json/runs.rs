@@ -1,6 +1,7 @@
 //! Runs, and what they wait for.
 
 use castrum_model::names::{NodeName, Timestamp};
+use castrum_planner::explain::WaitExplanation;
 use castrum_planner::plan::{Condition, Subject, WaitReason, WithText};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -14,15 +15,11 @@ pub struct Wait<'a> {
     pub node: Option<&'a NodeName>,
     pub condition: &'a Condition,
     pub waits_for: WithText<'a, WaitReason>,
-    pub since: Timestamp,
     pub last_seen: &'a str,
-    pub last_seen_at: Option<Timestamp>,
-    pub next_check: Option<Timestamp>,
-    pub timeout_seconds: Option<u32>,
     pub stalled: bool,
     pub needs_apply: bool,
-    pub unblocks: String,
-    pub command: Option<String>,
+    #[serde(flatten)]
+    pub explanation: WaitExplanation,
     pub log: Option<Log<'a>>,
 }
 

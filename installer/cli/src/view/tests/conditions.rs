@@ -65,7 +65,7 @@ fn unmet_conditions_report_the_pending_nodes() {
         "component/store",
         "role/master",
     ] {
-        assert!(evaluate(open).met, "{open}: {:?}", evaluate(open));
+        assert_eq!(evaluate(open), Ok(()), "{open}");
     }
     for closed in [
         "healthy",
@@ -75,12 +75,12 @@ fn unmet_conditions_report_the_pending_nodes() {
         "component/tasks",
         "role/agent",
     ] {
-        assert!(!evaluate(closed).met, "{closed}");
+        assert!(evaluate(closed).is_err(), "{closed}");
     }
-    let healthy = evaluate("healthy");
+    let healthy = evaluate("healthy").unwrap_err();
     assert_eq!(healthy.awaited, "every node to be healthy; 4 of 6 ready, pending: agents-2, public-1");
     assert_eq!(healthy.last_seen, "agents-2: its machine is paused");
-    let edge = evaluate("component/edge");
+    let edge = evaluate("component/edge").unwrap_err();
     assert_eq!(edge.last_seen, "public-1: edge failing: connection refused (check answers is critical)");
 }
 
@@ -92,7 +92,7 @@ fn quorum_condition_needs_the_store_healthy_on_a_majority_of_masters() {
         let status = Arc::make_mut(&mut known.heartbeat.as_mut().unwrap().status);
         status.components.insert(component("store"), failing("no leader"));
         let awaited = WaitCondition::Quorum.evaluate(&case.desired, &case.cluster().health(NOW));
-        assert_eq!(awaited.met, open, "{awaited:?}");
+        assert_eq!(awaited.is_ok(), open, "{awaited:?}");
     }
 }
 
@@ -101,6 +101,6 @@ fn stale_heartbeats_do_not_satisfy_conditions() {
     let mut case = small();
     make_healthy(&mut case);
     let late = Timestamp(NOW.0 + 3_600_000);
-    assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(late)).met);
-    assert!(!WaitCondition::Quorum.evaluate(&case.desired, &case.cluster().health(late)).met);
+    assert!(WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(late)).is_err());
+    assert!(WaitCondition::Quorum.evaluate(&case.desired, &case.cluster().health(late)).is_err());
 }

@@ -291,7 +291,7 @@ fn views_render_an_empty_cluster() {
     );
     text += &graph_text(&case.desired, &case.stack, GraphFormat::Dot);
     assert!(graph_text(&case.desired, &case.stack, GraphFormat::Svg).ends_with("</svg>\n"));
-    assert!(!WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(NOW)).met);
+    assert!(WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(NOW)).is_err());
     assert_snapshot!(text);
 }
 

@@ -50,7 +50,7 @@ fn every_view_reports_a_problem_in_the_same_layer() {
         let summary =
             finish_text(&RunSummary { cluster, errors: &[], events: &[], blueprint: "c", code: 0 }, &opts(0));
         let is_met = |text: &str| {
-            text.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &cluster.health(NOW)).met
+            text.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &cluster.health(NOW)).is_ok()
         };
 
         let verdicts = [

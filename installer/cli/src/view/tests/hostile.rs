@@ -151,7 +151,8 @@ fn wait_for_output_is_sanitized() {
     for condition in ["healthy", "quorum", "node/public-1/healthy", "component/engine", "role/agent"] {
         let awaited =
             condition.parse::<WaitCondition>().unwrap().evaluate(&case.desired, &case.cluster().health(NOW));
-        assert_sanitized(condition, &format!("{}{}", awaited.awaited, awaited.last_seen));
+        let text = awaited.err().map_or_default(|unmet| unmet.awaited + &unmet.last_seen);
+        assert_sanitized(condition, &text);
     }
     assert_sanitized("error", &EVIL.parse::<WaitCondition>().unwrap_err().to_string());
     assert_sanitized("error", &EVIL.parse::<ListKind>().unwrap_err().to_string());

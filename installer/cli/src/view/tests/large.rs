@@ -146,5 +146,5 @@ fn lists_graphs_and_conditions_handle_ten_thousand_nodes() {
     }
     let svg = graph_text(&case.desired, &case.stack, GraphFormat::Svg);
     assert!(svg.len() < 20_000);
-    assert!(WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(NOW)).met);
+    assert!(WaitCondition::Healthy.evaluate(&case.desired, &case.cluster().health(NOW)).is_ok());
 }
