@@ -14,7 +14,7 @@ mod state;
 mod volume;
 mod watch;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use castrum_config::document::VariableInputs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -40,7 +40,8 @@ pub use state::{Forget, Recover, State, Unlock};
 pub use volume::Volume;
 pub use watch::Watch;
 
-const DEFAULT_BLUEPRINT: &str = "cluster.yaml";
+/// The blueprint path that commands use without `--file`.
+pub const DEFAULT_BLUEPRINT: &str = "cluster.yaml";
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
@@ -84,6 +85,13 @@ pub struct Global {
     /// The values from both options and from the environment.
     #[arg(skip)]
     pub inputs: VariableInputs,
+}
+
+impl Global {
+    /// Whether the user has named a blueprint, or the default one exists.
+    pub fn has_blueprint(&self) -> bool {
+        self.file != Path::new(DEFAULT_BLUEPRINT) || self.file.exists()
+    }
 }
 
 fn parse_variable(text: &str) -> Result<(String, String), &'static str> {

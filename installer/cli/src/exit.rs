@@ -5,7 +5,7 @@ use castrum_state::text::clean_lines;
 use itertools::Itertools;
 use serde_json::Value;
 
-use crate::args::{Format, Global};
+use crate::args::{DEFAULT_BLUEPRINT, Format, Global};
 use crate::output::{self, note};
 use crate::view::json::{self, Document};
 use crate::view::style;
@@ -50,7 +50,7 @@ pub fn finish(code: u8, global: &Global) -> u8 {
 /// Without `-f`, a suggested command would act on the cluster in the current directory.
 fn blueprint_hint(error: &Error, global: &Global) -> String {
     let file = global.file.display().to_string();
-    let is_other_blueprint = file != "cluster.yaml"
+    let is_other_blueprint = file != DEFAULT_BLUEPRINT
         && global.file.is_file()
         && matches!(file.rsplit('.').next(), Some("yaml" | "yml"));
     if is_other_blueprint

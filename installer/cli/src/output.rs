@@ -6,8 +6,6 @@ use std::sync::{Arc, OnceLock};
 
 use castrum_model::names::Timestamp;
 use castrum_planner::event::{Event, EventKind};
-use castrum_provider::Clock as _;
-use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use indicatif::ProgressDrawTarget;
 use rustix::termios::tcgetwinsize;
@@ -44,7 +42,7 @@ pub(super) fn print_json(value: &Value, format: Format) {
 
 /// Writes `document` as JSON or YAML, or its `text` with table output.
 pub(super) fn print_document(document: &Document<'_>, global: &Global, text: impl FnOnce(&Opts) -> String) {
-    print_view(global, SystemClock.now(), text, || document.to_value());
+    print_view(global, castrum_provider::now(), text, || document.to_value());
 }
 
 /// Writes `text` with table output, and otherwise `data` as JSON or YAML.

@@ -12,7 +12,6 @@ use castrum_planner::data_loss::DataLoss;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::Clock;
 use castrum_reconcile::cancel::Cancel;
-use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::{clean, clean_lines};
 
@@ -95,26 +94,24 @@ impl<'a> Terminal<'a> {
         if self.allow_data_loss || self.dry_run {
             return self.confirm_action(&sentence);
         }
-        if self.yes || !std::io::stdin().is_terminal() {
-            return Err(Error::refused("the command deletes backups; nothing was changed")
-                .hint("pass `--allow-data-loss` to delete them"));
-        }
-        self.prompt_for(&format!("{sentence} Type `delete data` to allow that: "), "delete data")
+        let refusal = Error::refused("the command deletes backups; nothing was changed")
+            .hint("pass `--allow-data-loss` to delete them");
+        self.confirm_risk(&sentence, "delete data", refusal)
     }
 
     fn confirm_incomplete_plan(&self) -> Result<(), Error> {
-        if self.allow_incomplete_plan || self.dry_run {
-            return Ok(());
-        }
+        let refusal = Error::refused("the plan is too long to be checked to its end; nothing was changed")
+            .hint("set `rollout.maxUnavailable` to a percentage such as `10%`, or change fewer groups at once")
+            .hint("or run `castrum apply --allow-incomplete-plan`, which still keeps to the limits of the rollout");
+        self.confirm_risk("The later rounds have not been checked.", "unchecked", refusal)
+    }
+
+    /// Asks the user to type `phrase`. Fails with `refusal` without a terminal, and with `--yes`, which approves no risk.
+    fn confirm_risk(&self, sentence: &str, phrase: &str, refusal: Error) -> Result<(), Error> {
         if self.yes || !std::io::stdin().is_terminal() {
-            return Err(Error::refused("the plan is too long to be checked to its end; nothing was changed")
-                .hint("set `rollout.maxUnavailable` to a percentage such as `10%`, or change fewer groups at once")
-                .hint("or run `castrum apply --allow-incomplete-plan`, which still keeps to the limits of the rollout"));
+            return Err(refusal);
         }
-        self.prompt_for(
-            "The later rounds have not been checked. Type `unchecked` to allow that: ",
-            "unchecked",
-        )
+        self.prompt_for(&format!("{sentence} Type `{phrase}` to allow that: "), phrase)
     }
 
     fn describe_in_dry_run(&self, sentence: &str) {
@@ -198,7 +195,7 @@ impl Frontend for Terminal<'_> {
                 _ => print(&style::json_line(&findings_json(findings, has_keyring))),
             },
             Report::ProviderCheck(outcome) if self.is_table() => {
-                print(&checked_line(outcome, &opts(global, SystemClock.now())));
+                print(&checked_line(outcome, &opts(global, castrum_provider::now())));
             }
             Report::DryRun { removals } => print_data(&Document::DryRun { removals }, global),
             Report::Inventory { .. } | Report::ProviderCheck(_) => {}
@@ -210,20 +207,18 @@ impl Frontend for Terminal<'_> {
             return Err(Error::new(ErrorClass::Interrupted, "interrupted"));
         }
 
-        let opts = note_opts(self.global, SystemClock.now());
+        let now = castrum_provider::now();
         match request {
             Confirmation::Implied(sentence) => {
                 self.describe_in_dry_run(sentence);
                 Ok(())
             }
             Confirmation::DataLoss(_) if self.allow_data_loss || self.dry_run => Ok(()),
-            Confirmation::DataLoss(losses) if self.yes || !std::io::stdin().is_terminal() => {
-                Err(data_loss_refusal(losses))
+            Confirmation::DataLoss(losses) => {
+                let refusal = data_loss_refusal(losses);
+                self.confirm_risk("This plan deletes the data above.", "delete data", refusal)
             }
-            Confirmation::DataLoss(_) => self.prompt_for(
-                "This plan deletes the data above. Type `delete data` to allow that: ",
-                "delete data",
-            ),
+            Confirmation::IncompletePlan if self.allow_incomplete_plan || self.dry_run => Ok(()),
             Confirmation::IncompletePlan => self.confirm_incomplete_plan(),
             Confirmation::Apply => self.prompt_yes("Apply these changes?"),
             Confirmation::Destroy(name) => self.prompt_for(
@@ -267,11 +262,11 @@ impl Frontend for Terminal<'_> {
                 self.prompt_yes("Create a new keyring and install its keys on these nodes?")
             }
             Confirmation::Restore { cluster, preview } => {
-                note(&restore_text(preview, opts.now));
+                note(&restore_text(preview, now));
                 self.prompt_for_name(cluster.as_str())
             }
             Confirmation::RestoreData { cluster, restores, save_first } => {
-                note(&data_restore_text(restores, save_first, opts.now));
+                note(&data_restore_text(restores, save_first, now));
                 self.prompt_for_name(cluster.as_str())
             }
             Confirmation::DeleteBackups(names) => self.confirm_backup_deletion(names),
@@ -330,7 +325,7 @@ pub fn print_plan(plan: &PlanReport, global: &Global) {
 }
 
 /// The error for a plan that deletes data without consent.
-pub fn data_loss_refusal(losses: &[DataLoss]) -> Error {
+fn data_loss_refusal(losses: &[DataLoss]) -> Error {
     let error = Error::refused("the plan deletes data; nothing was changed")
         .hint("revert the change, or add a node to which the data can move, or pass `--allow-data-loss` to delete it");
     Error { causes: losses.iter().map(|loss| clean(&loss.to_string())).collect(), ..error }

@@ -7,8 +7,8 @@ use castrum_engine::ops::KubeconfigChoice;
 use castrum_project::error::Error;
 use clap::Args;
 
+use super::Global;
 use super::keys::parse_user;
-use super::{DEFAULT_BLUEPRINT, Global};
 
 const DAY: u32 = 86_400;
 /// The API issues no token for a shorter time.
@@ -30,8 +30,7 @@ impl KubeconfigFlags {
     /// `None` if the command uses the blueprint and the keyring.
     pub fn choice(&self, global: &Global) -> Option<KubeconfigChoice> {
         let is_requested = self.path.is_some() || self.context.is_some();
-        let has_blueprint = global.file != Path::new(DEFAULT_BLUEPRINT) || global.file.exists();
-        let is_implied = !has_blueprint && KubeconfigChoice::default_exists();
+        let is_implied = !global.has_blueprint() && KubeconfigChoice::default_exists();
         (is_requested || is_implied)
             .then(|| KubeconfigChoice { file: self.path.clone(), context: self.context.clone() })
     }

@@ -3,6 +3,7 @@
 use castrum_engine::ops::{self, ApplyOptions, ApplyResult, PlanReport, SavedPlan, UpgradeTarget};
 use castrum_project::error::Error;
 use castrum_project::platform::PlatformSpec;
+use castrum_reconcile::Outcome;
 
 use super::shared::{block_on, load, load_quietly, run_on};
 use crate::args::{self, Format, Global};
@@ -149,18 +150,9 @@ pub fn summarize(platform: PlatformSpec<'_>, result: &ApplyResult, global: &Glob
     let ApplyResult { run, api, errors, observed_at, desired, record, events, diagnoses } = result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
-        let observed = &run.outcome.observed;
-        let plan = &run.outcome.plan;
-        let cluster = ClusterView {
-            desired,
-            observed,
-            api,
-            plan,
-            record,
-            stack: platform.stack,
-            backups: None,
-            diagnoses,
-        };
+        let Outcome { observed, plan, .. } = &run.outcome;
+        let stack = platform.stack;
+        let cluster = ClusterView { desired, observed, api, plan, record, stack, backups: None, diagnoses };
         let blueprint = global.file.display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));

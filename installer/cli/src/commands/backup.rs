@@ -4,8 +4,6 @@ use castrum_engine::ops::{
     self, BackupList, BackupOptions, BackupSource, RestoreOptions, RestoreSelection, Restored,
 };
 use castrum_project::error::Error;
-use castrum_provider::Clock as _;
-use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
 use super::shared::{load, load_quietly};
@@ -142,7 +140,7 @@ fn show(list: &BackupList, has_table: bool, global: &Global) {
     if global.output != Format::Table {
         print_json(&backups_json(list), global.output);
     } else if has_table {
-        print(&backups_text(list, &opts(global, SystemClock.now())));
+        print(&backups_text(list, &opts(global, castrum_provider::now())));
     }
 }
 

@@ -6,19 +6,16 @@ use castrum_engine::ops::{explain_settings, explain_stack_setting};
 use castrum_project::error::{Error, ErrorClass};
 use serde_json::Value;
 
-use crate::args::{self, Format, Global};
+use crate::args::{self, Global};
 use crate::exit;
-use crate::output::{note, print, print_json};
+use crate::output::{note, print_view};
 use crate::view::json::{self, Document};
 
 const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
 
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     if let Some(runbook) = args.path.as_deref().and_then(runbook) {
-        match global.output {
-            Format::Table => print(&runbook.description),
-            format => print_json(&to_json(&runbook), format),
-        }
+        print_view(global, castrum_provider::now(), |_| runbook.description.clone(), || to_json(&runbook));
         return Ok(exit::SUCCESS);
     }
 
@@ -31,10 +28,7 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
             if error.hint.is_empty() { usage } else { usage.hint(error.hint.clone()) }
         })?,
     };
-    match global.output {
-        Format::Table => print(&explanation.render()),
-        format => print_json(&to_json(&explanation), format),
-    }
+    print_view(global, castrum_provider::now(), |_| explanation.render(), || to_json(&explanation));
     if args.provider.is_none()
         && explanation.path.ends_with(".settings")
         && !explanation.path.starts_with("stack")

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::Stack;
-use castrum_engine::ops::{self, Inspection, Watcher};
-use castrum_model::names::NodeName;
+use castrum_engine::ops::{self, Inspection, Preview, Watcher};
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::plan::Plan;
 use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
-use castrum_project::error::{Error, ErrorClass};
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_project::version_notes::ClusterAge;
 use castrum_software::kubernetes::overview::overview;
 use castrum_state::text::clean;
@@ -76,12 +76,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     }
 
     let context = load_quietly(global)?;
-    let mut inspection = inspect_existing(&context, global).await?;
-    // A slow API must not make the heartbeats look old.
-    let now = inspection.preview.clock.now();
-    inspection.observe_api(&context).await;
-    inspection.observe_refusals(&context).await;
-    inspection.observe_backups(&context).await;
+    let (inspection, now) = inspect_with_api(&context, global).await?;
 
     let cluster = view(&context.stack, &inspection);
     // They come last, so that the first lines show the causes of an outage.
@@ -190,8 +185,7 @@ pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
     let default = if global.output == Format::Table { GraphFormat::Dot } else { GraphFormat::Json };
     let text = graph_text(&desired, &context.stack, args.format.unwrap_or(default));
     if args.format.is_none() && global.output == Format::Yaml {
-        let json =
-            serde_json::from_str(&text).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+        let json = serde_json::from_str(&text).with_class(ErrorClass::Other)?;
         print_json(&json, Format::Yaml);
     } else {
         print(&text);
@@ -230,6 +224,17 @@ async fn inspect_existing(context: &Context, global: &Global) -> Result<Inspecti
     Ok(inspection)
 }
 
+/// Like [`inspect_existing`], with all that the Kubernetes API knows. Also returns the time before the API was asked,
+/// because a slow API must not make the heartbeats look old.
+async fn inspect_with_api(context: &Context, global: &Global) -> Result<(Inspection, Timestamp), Error> {
+    let mut inspection = inspect_existing(context, global).await?;
+    let now = inspection.preview.clock.now();
+    inspection.observe_api(context).await;
+    inspection.observe_refusals(context).await;
+    inspection.observe_backups(context).await;
+    Ok((inspection, now))
+}
+
 fn undeclared(kind: &str, name: &str) -> Error {
     Error::usage(format!("the blueprint declares no {kind} `{name}`"))
 }
@@ -242,7 +247,7 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
 
     let desired = &watcher.desired;
     let releases: Vec<_> = context.blueprint.software.keys().collect();
-    condition.check(desired, &releases).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+    condition.check(desired, &releases).with_class(ErrorClass::Usage)?;
 
     let mut last_message = String::new();
     let mut awaited = "the first observation of the cluster".to_owned();
@@ -278,28 +283,15 @@ async fn note_causes(context: &Context, global: &Global) {
 }
 
 fn view<'a>(stack: &'a Stack, inspection: &'a Inspection) -> ClusterView<'a> {
-    let Inspection { preview, plan, record, api, .. } = inspection;
-    let backups = inspection.backups.as_ref();
-    ClusterView {
-        desired: &preview.desired,
-        observed: &preview.observed,
-        api,
-        plan,
-        record,
-        stack,
-        backups,
-        diagnoses: &[],
-    }
+    let Inspection { plan, record, api, backups, .. } = inspection;
+    let Preview { desired, observed, .. } = &inspection.preview;
+    ClusterView { desired, observed, api, plan, record, stack, backups: backups.as_ref(), diagnoses: &[] }
 }
 
 pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?.observer();
     let status = async {
-        let mut inspection = inspect_existing(&context, global).await?;
-        let now = inspection.preview.clock.now();
-        inspection.observe_api(&context).await;
-        inspection.observe_refusals(&context).await;
-        inspection.observe_backups(&context).await;
+        let (inspection, now) = inspect_with_api(&context, global).await?;
         let cluster = view(&context.stack, &inspection);
         let diagnoses =
             ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, None).await;

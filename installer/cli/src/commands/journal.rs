@@ -5,8 +5,6 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_project::error::Error;
 use castrum_project::files::{check_replaceable, write_file};
-use castrum_provider::Clock as _;
-use castrum_state::clock::SystemClock;
 use castrum_state::store::runs;
 
 use super::shared::{load_quietly, parse};
@@ -72,7 +70,7 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
 fn show(events: &[Event], filter: &EventFilter, global: &Global) {
     match global.output {
         Format::Table if events.is_empty() => note("there are no events yet\n"),
-        Format::Table => print(&events_text(events, filter, &opts(global, SystemClock.now()))),
+        Format::Table => print(&events_text(events, filter, &opts(global, castrum_provider::now()))),
         format => print_lines(&events_ndjson(events, filter), format),
     }
 }
@@ -87,6 +85,7 @@ pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error
         check_replaceable(path, "an SVG image", |start| start.starts_with("<svg"))?;
         write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;
     }
-    print_view(global, SystemClock.now(), |opts| timeline_text(&timeline, opts), || timeline_json(&timeline));
+    let now = castrum_provider::now();
+    print_view(global, now, |opts| timeline_text(&timeline, opts), || timeline_json(&timeline));
     Ok(exit::SUCCESS)
 }

@@ -2,7 +2,7 @@
 
 use castrum_engine::ops::{self, AdminCert, AdminCertOptions};
 use castrum_project::context::Context;
-use castrum_project::error::{Error, ErrorClass};
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_transport::command_line;
 
 use super::apply::summarize;
@@ -66,7 +66,7 @@ async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error
 
 /// Prints a shell command on standard error.
 fn example(title: &str, words: &[&str]) -> Result<(), Error> {
-    let line = command_line(words).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    let line = command_line(words).with_class(ErrorClass::Other)?;
     note(&format!("\n{title}:\n  {line}\n"));
     Ok(())
 }

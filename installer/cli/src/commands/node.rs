@@ -8,7 +8,7 @@ use castrum_model::availability::Availability;
 use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
 use castrum_project::context::Context;
-use castrum_project::error::{Error, ErrorClass};
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_reconcile::Outcome;
 use castrum_reconcile::fleet::shell;
 use castrum_state::text::clean;
@@ -27,14 +27,9 @@ use crate::view::logs::collected_text;
 
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     let options = |node: &str, want, reason: &Option<String>| {
+        let node = load_quietly(global)?.node_named(node)?;
         let reason = reason.clone();
-        load_quietly(global)?.node_named(node).map(|node| AvailabilityOptions {
-            node,
-            want,
-            reason,
-            timeout: None,
-            force: false,
-        })
+        Ok::<_, Error>(AvailabilityOptions { node, want, reason, timeout: None, force: false })
     };
 
     match args {
@@ -76,8 +71,7 @@ async fn logs(
 
     match ops::node_session(&context, &node).await {
         Ok(session) => {
-            let command =
-                session.as_root(&command).map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+            let command = session.as_root(&command).with_class(ErrorClass::Other)?;
             exit_code(shell::command(&session, &command).await)
         }
         Err(error) if follow => Err(error),
@@ -113,8 +107,7 @@ async fn ssh(context: &Context, node: &str, words: &[String]) -> Result<u8, Erro
             Error::usage("an interactive shell requires a terminal").hint("give a command after `--`")
         );
     }
-    let terminal =
-        shell::Terminal::standard().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
+    let terminal = shell::Terminal::standard().with_class(ErrorClass::Other)?;
     let kind = std::env::var("TERM").ok();
     exit_code(shell::shell(&session, terminal, kind.as_deref()).await)
 }
@@ -124,7 +117,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
     if matches!(&status, Err(shell::ShellError::Terminal(error)) if error.kind() == ErrorKind::BrokenPipe) {
         return Ok(exit::SUCCESS);
     }
-    match status.map_err(|error| Error::from_error(ErrorClass::Other, &error))? {
+    match status.with_class(ErrorClass::Other)? {
         ExitStatus::Code(status) => Ok(u8::try_from(status).unwrap_or(ErrorClass::Other.code())),
         ExitStatus::Signal(name) => Err(Error::other(format!("the command was terminated by signal {name}"))),
     }

@@ -1,13 +1,9 @@
 //! `castrum package`.
 
-use std::path::Path;
-
 use castrum_engine::ops::{self, ApplyOptions, NewRelease};
 use castrum_project::blueprint_edit::BlueprintEdit;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
-use castrum_provider::Clock as _;
-use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
 use super::shared::{block_on, load, load_quietly, run_on};
@@ -16,7 +12,7 @@ use crate::exit;
 use crate::output::{note, note_opts, print_document, print_view};
 use crate::terminal::Terminal;
 use crate::view::json::Document;
-use crate::view::package::{details_json, details_text, edit_text, packages_table};
+use crate::view::package::{details_text, edit_text, packages_table};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::software::releases_table;
 
@@ -36,8 +32,9 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
             let context = optional_context(global)?;
             let repositories = context.as_ref().map(Context::repositories);
             let details = ops::describe_package(repositories, chart, version.as_deref()).await?;
-            let now = SystemClock.now();
-            print_view(global, now, |opts| details_text(&details, opts), || details_json(&details));
+            // The defaults keep their line breaks.
+            let data = || Document::Package(&details).to_raw_value();
+            print_view(global, castrum_provider::now(), |opts| details_text(&details, opts), data);
             Ok(exit::SUCCESS)
         }),
         Package::Install(args) => block_on(global, install(args, global)),
@@ -63,9 +60,7 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
 
 /// Loads the blueprint, unless it is the default one and does not exist.
 fn optional_context(global: &Global) -> Result<Option<Context>, Error> {
-    (global.file != Path::new("cluster.yaml") || global.file.exists())
-        .then(|| load_quietly(global))
-        .transpose()
+    global.has_blueprint().then(|| load_quietly(global)).transpose()
 }
 
 async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
@@ -98,7 +93,7 @@ async fn apply_edit(
     let file = &global.file;
 
     if !terminal.dry_run {
-        note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
+        note(&edit_text(file, &diff, &note_opts(global, castrum_provider::now())));
         let result = ops::apply_edit(edit, &terminal, verb, options).await?;
         return Ok(summarize(edit.context.platform(), &result, global));
     }

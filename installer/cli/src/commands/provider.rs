@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use castrum_engine::ops::{self, ProviderCheckOptions, ProviderCheckResult};
 use castrum_project::error::{Error, ErrorClass};
-use castrum_provider::Clock as _;
 use castrum_provider::conformance::Verdict;
-use castrum_state::clock::SystemClock;
 use serde_json::Value;
 
 use crate::args::{self, Global};
@@ -18,7 +16,8 @@ use crate::view::provider::{listed_json, listed_text, verdict_text};
 
 pub async fn list(global: &Global) -> Result<u8, Error> {
     let providers = ops::list_providers().await?;
-    print_view(global, SystemClock.now(), |opts| listed_text(&providers, opts), || listed_json(&providers));
+    let now = castrum_provider::now();
+    print_view(global, now, |opts| listed_text(&providers, opts), || listed_json(&providers));
     Ok(exit::SUCCESS)
 }
 

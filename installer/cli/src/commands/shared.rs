@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use castrum_engine::ops::{self};
+use castrum_engine::ops;
 use castrum_project::context::Context;
-use castrum_project::error::{Error, ErrorClass};
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use tokio::runtime::Runtime;
 
 use crate::args::Global;
@@ -19,7 +19,7 @@ pub(super) fn block_on(
 }
 
 /// Loads the blueprint and prints its warnings.
-pub(super) fn load(global: &Global) -> Result<Context, Error> {
+pub(crate) fn load(global: &Global) -> Result<Context, Error> {
     let context = load_quietly(global)?;
     note(&context.warnings);
     Ok(context)
@@ -37,5 +37,5 @@ pub(crate) fn run_on<T>(runtime: Runtime, command: impl Future<Output = T>) -> T
 
 /// Parses an argument, reporting a failure as a usage error.
 pub(super) fn parse<T: FromStr<Err: std::error::Error>>(text: &str) -> Result<T, Error> {
-    text.parse().map_err(|error| Error::from_error(ErrorClass::Usage, &error))
+    text.parse().with_class(ErrorClass::Usage)
 }

@@ -6,9 +6,7 @@ use castrum_engine::ops::{self, Activity, Confirmation, Frontend, Notifier, Repo
 use castrum_project::applied_inputs::StateLocation;
 use castrum_project::error::Error;
 use castrum_project::files::write_file;
-use castrum_provider::Clock as _;
 use castrum_reconcile::cancel::Cancel;
-use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::clean;
 use castrum_watch::alert::{Alerts, WatchAlert};
@@ -114,7 +112,7 @@ impl Reporter<'_> {
     }
 
     fn print(&self, prefix: &str, message: &str, event: json::WatchEvent<'_>) {
-        let document = Document::Watch(json::WatchReport { at: SystemClock.now(), message, event });
+        let document = Document::Watch(json::WatchReport { at: castrum_provider::now(), message, event });
         match self.global.output {
             Format::Table => note(&format!("{prefix}{}\n", clean(message))),
             format => print_line(&document, format),

@@ -57,17 +57,9 @@ impl Snapshot {
     }
 
     fn view(&self) -> ClusterView<'_> {
-        let Self { desired, observed, api, plan, record, stack, .. } = self;
-        ClusterView {
-            desired,
-            observed,
-            api,
-            plan,
-            record,
-            stack,
-            backups: self.backups.as_ref(),
-            diagnoses: &[],
-        }
+        let Self { desired, observed, api, plan, record, stack, backups, .. } = self;
+        let backups = backups.as_ref();
+        ClusterView { desired, observed, api, plan, record, stack, backups, diagnoses: &[] }
     }
 
     /// `diagnoses` can be older than the snapshot. `blueprint` is the path as the user typed it.

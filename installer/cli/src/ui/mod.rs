@@ -17,17 +17,16 @@ mod documents;
 mod feeds;
 mod worker;
 
-use std::io;
 use std::net::Ipv4Addr;
 
 use castrum_engine::ops::UserAccess;
-use castrum_project::context::Context;
-use castrum_project::error::{Error, ErrorClass};
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use tokio::net::TcpListener;
 
 use crate::args::{self, Global};
+use crate::commands::shared::load;
 use crate::exit;
-use crate::output::{note, note_summary, print_document};
+use crate::output::{note_summary, print_document};
 use crate::view::json::Document;
 use access::Access;
 use apps::{Apps, Credentials};
@@ -35,8 +34,7 @@ use worker::Worker;
 
 /// Serves the dashboard until a signal ends the process.
 pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
-    let failed = |error: io::Error| Error::from_error(ErrorClass::Other, &error);
-    worker::server_runtime().map_err(failed)?.block_on(async {
+    worker::server_runtime().with_class(ErrorClass::Other)?.block_on(async {
         let apps = Apps { credentials: credentials(args, global).await?, namespace: args.namespace.clone() };
 
         let port = args.port.unwrap_or(0);
@@ -45,11 +43,12 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
                 .hint("choose another `--port`, or leave it out to get a free one")
         })?;
         let access = Access::new()?;
+        let address = listener.local_addr().with_class(ErrorClass::Other)?;
         // Browsers send no fragment in requests or in `Referer`.
-        let url = format!("http://{}/#token={}", listener.local_addr().map_err(failed)?, access.token);
+        let url = format!("http://{address}/#token={}", access.token);
         print_document(&Document::Ui { url: &url }, global, |_| format!("{url}\n"));
         note_summary("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n", global);
-        axum::serve(listener, api::router(access, apps)).await.map_err(failed)?;
+        axum::serve(listener, api::router(access, apps)).await.with_class(ErrorClass::Other)?;
         Ok(exit::SUCCESS)
     })
 }
@@ -61,6 +60,6 @@ async fn credentials(args: &args::Ui, global: &Global) -> Result<Credentials, Er
         return Ok(Credentials::Kubeconfig(choice));
     }
 
-    note(&Context::load(&global.file, &global.inputs)?.warnings);
+    load(global)?;
     Ok(Credentials::Keyring(Worker::new(&global.file, &global.inputs)))
 }

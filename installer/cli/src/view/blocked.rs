@@ -82,7 +82,7 @@ impl SimilarWaits {
     pub(crate) fn sentence(&self, now: Timestamp) -> String {
         let Self { subject_and_verb, waits_for, last_seen, .. } = self;
         let elapsed = if now.since(self.since) >= 1000 { age(self.since, now) } else { None };
-        let elapsed = elapsed.map_or(String::new(), |age| format!(" ({age} so far)"));
+        let elapsed = elapsed.map_or_default(|age| format!(" ({age} so far)"));
         let last_seen = shorten(last_seen, MAX_DETAIL_CHARS);
         let label = if last_seen.is_empty() { "" } else { ", last observed: " };
         format!("{subject_and_verb} for {waits_for}{elapsed}{label}{last_seen}")
@@ -130,7 +130,7 @@ pub(crate) fn failure_section(
 
         let subject = clean(&failure.subject.to_string());
         let reason = shorten(&failure.reason.to_string(), max_chars);
-        let when = age(failure.since, text.opts.now).map_or(String::new(), |age| format!(" ({age} ago)"));
+        let when = age(failure.since, text.opts.now).map_or_default(|age| format!(" ({age} ago)"));
         text.styled(Tone::Bad, 4, &format!("  ! {subject} is marked as failed{when}: {reason}"));
         if let Some(hint) = hint(failure) {
             text.wrapped(10, &format!("    hint: {hint}"));

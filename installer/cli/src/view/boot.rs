@@ -34,7 +34,7 @@ pub(crate) fn failed_boot_sections(text: &mut Text, events: &[Event], limit: usi
 }
 
 fn boot_section(text: &mut Text, node: &NodeName, boot: &BootDiagnosis) {
-    let stopped = boot.stopped_at.map_or(String::new(), |stage| format!(": stopped at stage `{stage}`"));
+    let stopped = boot.stopped_at.map_or_default(|stage| format!(": stopped at stage `{stage}`"));
     text.heading(&format!("Boot of {node}{stopped}"));
     let began = boot.stages.iter().find_map(|stage| stage.at).unwrap_or_default();
     let mut table = Table::new(&["STAGE", "REACHED", "ELAPSED"]);

@@ -107,7 +107,7 @@ pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)
         EventKind::StepStarted { id, reason } => (Tone::Dim, format!("> {id}: {reason}")),
         EventKind::StepDone { id, outcome } => (Tone::Plain, format!("done {id}: {outcome}")),
         EventKind::StepFailed { id, message, hint, retry_at, .. } => {
-            let hint = hint.as_ref().map_or(String::new(), |hint| format!(" (hint: {hint})"));
+            let hint = hint.as_ref().map_or_default(|hint| format!(" (hint: {hint})"));
             match retry_at {
                 Some(retry) => {
                     let delay = duration(retry.since(at));
@@ -122,7 +122,7 @@ pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)
         EventKind::NodeRefused { node, reason } => (Tone::Bad, format!("REFUSED {node}: {reason}")),
         EventKind::NodeReachable { node } => (Tone::Good, format!("{node} is reachable")),
         EventKind::ComponentPhase { node, component, phase, note } => {
-            let note = note.as_ref().map_or(String::new(), |note| format!(": {note}"));
+            let note = note.as_ref().map_or_default(|note| format!(": {note}"));
             (phase_tone(*phase, Tone::Dim), format!("{component} on {node} is {phase}{note}"))
         }
         EventKind::Waiting { blocked } => (Tone::Warn, waiting(blocked, at)),

@@ -71,7 +71,7 @@ pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) 
     if !waits.is_empty() {
         text.line(&format!("{} of cluster {}", counted(waits.len(), "wait"), cluster.desired.name));
     } else if query.run || steps == 0 {
-        let scope = query.about.map_or_else(String::new, |about| format!(" for `{}`", clean(about)));
+        let scope = query.about.map_or_default(|about| format!(" for `{}`", clean(about)));
         text.line(&format!("No waits{scope}."));
     }
 
@@ -101,7 +101,7 @@ fn wait_details(text: &mut Text, blocked: &Blocked, explanation: &WaitExplanatio
     let mut line = |label: &str, value: &str| text.wrapped(13, &format!("  {label:<11}{value}"));
     line("waits for", &paint(color, tone, &clean(&blocked.waits_for.to_string())));
     line("since", &ago(explanation.since, now));
-    let seen_at = explanation.last_seen_at.map_or_else(String::new, |at| format!(" ({})", ago(at, now)));
+    let seen_at = explanation.last_seen_at.map_or_default(|at| format!(" ({})", ago(at, now)));
     line("observed", &format!("{}{seen_at}", clean(&blocked.last_seen)));
     line("next check", &next_check(blocked, explanation, query, now));
     if let Some(seconds) = explanation.timeout_seconds {

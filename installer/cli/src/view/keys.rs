@@ -23,8 +23,8 @@ pub fn keys_text(list: &KeyList, opts: &Opts) -> String {
         table.row([
             cell(info.authority.short()),
             cell(usage_name(info.usage)),
-            cell(info.validity.map_or_else(String::new, |validity| utc(validity.from))),
-            cell(info.validity.map_or_else(String::new, |validity| utc(validity.until))),
+            cell(info.validity.map_or_default(|validity| utc(validity.from))),
+            cell(info.validity.map_or_default(|validity| utc(validity.until))),
             validity_cell(info.validity, opts.now),
             cell(key.chars().take(12).collect::<String>()),
             cell(signed_count(list, &info.authority).to_string()),
@@ -51,7 +51,7 @@ pub fn keys_text(list: &KeyList, opts: &Opts) -> String {
         RotationStage::Overlap => Some("adding the new CA to their trust"),
         RotationStage::Reissue => Some("getting certificates from the new CA"),
     };
-    let stage = activity.map_or(String::new(), |activity| {
+    let stage = activity.map_or_default(|activity| {
         format!("\nA rotation is in progress: nodes are {activity}. Run `castrum apply` to continue.\n")
     });
 

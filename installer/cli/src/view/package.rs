@@ -4,10 +4,8 @@ use std::path::Path;
 
 use castrum_engine::ops::{PackageDetails, PackageInfo};
 use castrum_state::text::clean;
-use serde_json::Value;
 
 use super::Opts;
-use super::json::Document;
 use super::style::{Text, Tone, comma_list, paint};
 use super::table::{Table, cell};
 
@@ -59,11 +57,6 @@ pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
         }
     }
     text.out
-}
-
-pub fn details_json(details: &PackageDetails) -> Value {
-    // The defaults keep their line breaks.
-    Document::Package(details).to_raw_value()
 }
 
 /// `diff` is that of a valid blueprint, so it has no control characters.

@@ -125,7 +125,7 @@ pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: u
     let limit = text.opts.limit(limit);
     text.heading("Clocks");
     for failure in clocks.iter().take(limit) {
-        let prefix = failure.peer.as_ref().map_or_else(String::new, |node| format!("{node}: "));
+        let prefix = failure.peer.as_ref().map_or_default(|node| format!("{node}: "));
         let tone = if failure.severity == Severity::Error { Tone::Bad } else { Tone::Warn };
         let message = format!("{prefix}{}: {}", failure.severity, failure.message);
         message_with_hint(text, tone, &message, &failure.hint);
@@ -258,7 +258,7 @@ fn table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> Str
             cell(node.name.as_str()),
             cell(node.desired.role.as_str()),
             toned(tone, message),
-            cell(measured.map_or_else(String::new, |age| format!("{age} ago"))),
+            cell(measured.map_or_default(|age| format!("{age} ago"))),
             cell(errors.to_string()),
             cell((failures - errors).to_string()),
         ]);

@@ -18,6 +18,7 @@ use super::status::{components_table, nodes_table};
 use super::style::{Text, Tone, counted, shell_word};
 use super::timeline::{Detail, bars, critical_lines, headline, timeline};
 use super::{ClusterView, Opts};
+use crate::args::DEFAULT_BLUEPRINT;
 
 #[derive(Debug, Clone, Copy)]
 pub struct RunSummary<'a> {
@@ -31,8 +32,6 @@ pub struct RunSummary<'a> {
     pub code: u8,
 }
 
-/// The blueprint path that commands use by default.
-const DEFAULT_BLUEPRINT: &str = "cluster.yaml";
 /// The maximum number of failures shown with their hints.
 const MAX_SHOWN: usize = 8;
 /// The maximum number of failed boots shown with their stages and console lines.
@@ -156,7 +155,7 @@ fn provider_hint(failure: &PlanFailure, events: &[Event]) -> Option<String> {
 
 /// Returns the suggested fix for a failure. `blueprint` is `None` for `destroy`.
 fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
-    let option = blueprint.map_or(String::new(), option);
+    let option = blueprint.map_or_default(option);
     let Some(node) = failure.subject.node() else {
         let fix = match failure.area {
             FailureArea::Infrastructure => "the provider error above",
@@ -191,7 +190,7 @@ fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
                 .to_owned()
         }
         FailureArea::Platform | FailureArea::Software => {
-            let component = failure.subject.component().map_or(String::new(), |name| format!(" {name}"));
+            let component = failure.subject.component().map_or_default(|name| format!(" {name}"));
             format!("read `castrum node logs {node}{component}{option}`; then apply again")
         }
     }

@@ -59,7 +59,7 @@ impl<'a> SitePaths<'a> {
                 cell(path.to.as_str()),
                 toned(tone, state),
                 cell(mtu),
-                cell(rtt_ms(path).map_or_else(String::new, |rtt| format!("{rtt:.1} ms"))),
+                cell(rtt_ms(path).map_or_default(|rtt| format!("{rtt:.1} ms"))),
                 cell(node.as_str()),
                 cell(path.peer.as_str()),
             ]);

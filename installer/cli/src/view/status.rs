@@ -71,7 +71,7 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
     if !cluster.observed.unobserved.is_empty() {
         text.heading("Not observed");
         for unobserved in cluster.observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
-            let scope = unobserved.kind.map_or_else(String::new, |kind| format!(", every {kind}"));
+            let scope = unobserved.kind.map_or_default(|kind| format!(", every {kind}"));
             let reason = castrum_state::text::clean(&unobserved.reason);
             text.wrapped(4, &format!("  ? site {}{scope}: {reason}", unobserved.site));
         }
@@ -121,7 +121,7 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
         count => format!("; {healthy_releases} of {} healthy", counted(count, "release")),
     };
     let observed_ago =
-        age(cluster.observed.taken_at, opts.now).map_or(String::new(), |age| format!("; observed {age} ago"));
+        age(cluster.observed.taken_at, opts.now).map_or_default(|age| format!("; observed {age} ago"));
     let steps = match cluster.plan.steps.len() {
         0 => String::new(),
         count => format!("; {} pending", counted(count, "step")),
@@ -280,8 +280,7 @@ fn certificates(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'
 
 fn agent_cell(node: &NodeSummary<'_>, opts: &Opts) -> Cell {
     let tone = if node.health.agent == AgentReachability::Reachable { Tone::Plain } else { Tone::Warn };
-    let age =
-        node.heartbeat_at.and_then(|at| age(at, opts.now)).map_or(String::new(), |age| format!(" {age}"));
+    let age = node.heartbeat_at.and_then(|at| age(at, opts.now)).map_or_default(|age| format!(" {age}"));
     toned(tone, format!("{}{age}", node.health.agent.as_str()))
 }
 

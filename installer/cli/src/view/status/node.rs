@@ -49,22 +49,20 @@ fn failures_and_waits(cluster: &ClusterView<'_>, name: &NodeName) -> (Vec<PlanFa
 }
 
 fn properties(node: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)> {
-    let ago = |at, separator| age(at, opts.now).map_or(String::new(), |age| format!("{separator}{age} ago"));
-    let created =
-        node.machine.map_or(String::new(), |machine| format!(", created{}", ago(machine.created_at, " ")));
+    let ago = |at, separator| age(at, opts.now).map_or_default(|age| format!("{separator}{age} ago"));
+    let created = node.machine.map_or_default(|machine| format!(", created{}", ago(machine.created_at, " ")));
     let machine = format!("{} ({}){created}", node.health.machine, node.desired.machine);
-    let agent =
-        node.health.agent.as_str().to_owned() + &node.heartbeat_at.map_or(String::new(), |at| ago(at, ", "));
-    let version = node.status.map_or(String::new(), |status| format!(", version {}", status.agent_version));
+    let agent = node.health.agent.as_str().to_owned() + &node.heartbeat_at.map_or_default(|at| ago(at, ", "));
+    let version = node.status.map_or_default(|status| format!(", version {}", status.agent_version));
     let labels = node.desired.labels.iter().map(|(key, value)| format!("{key}={value}"));
-    let blobs = node.status.map_or(String::new(), |status| counted(status.blobs.len(), "blob"));
+    let blobs = node.status.map_or_default(|status| counted(status.blobs.len(), "blob"));
     let certificate = |(usage, validity): (&CertificateUse, &Validity)| {
         format!("{} {}", usage.as_str(), remaining_validity(*validity, opts.now))
     };
 
     vec![
         ("role", format!("{} of group {}", node.desired.role, node.desired.group)),
-        ("address", node.address().map_or(String::new(), |address| address.to_string())),
+        ("address", node.address().map_or_default(|address| address.to_string())),
         ("machine", machine),
         ("agent", agent + &version),
         ("workload", availability(node, opts)),
@@ -72,7 +70,7 @@ fn properties(node: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)
         ("certificates", comma_list(node.certificates.iter().map(certificate))),
         ("artifacts", blobs),
         ("labels", comma_list(labels)),
-        ("problem", node.problem.as_ref().map_or(String::new(), |problem| problem.text.clone())),
+        ("problem", node.problem.as_ref().map_or_default(|problem| problem.text.clone())),
     ]
 }
 
@@ -80,8 +78,8 @@ fn properties(node: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)
 fn availability(node: &NodeSummary<'_>, opts: &Opts) -> String {
     let Some(text) = node.availability_text() else { return String::new() };
     let Some(pinned) = node.pinned else { return text };
-    let since = age(pinned.since, opts.now).map_or(String::new(), |age| format!(" (requested {age} ago)"));
-    let reason = pinned.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+    let since = age(pinned.since, opts.now).map_or_default(|age| format!(" (requested {age} ago)"));
+    let reason = pinned.reason.as_ref().map_or_default(|reason| format!(": {reason}"));
     format!("{text}{since}{reason}")
 }
 
