@@ -36,27 +36,13 @@ pub fn script(
     component: &ComponentName,
     kind: ScriptKind,
 ) -> Result<Option<String>, RenderError> {
-    let script = with_contexts(desired, observed, node, |own, cluster| {
-        desired.renderer.script(component, kind, own, cluster)
-    });
-    script.unwrap_or(Ok(None))
-}
-
-/// Calls `render` with the template variables of `node` and of the cluster. Returns `None` if the node's address is
-/// unknown.
-pub fn with_contexts<T>(
-    desired: &Desired,
-    observed: &Observed,
-    node: &NodeName,
-    render: impl FnOnce(&NodeContext<'_>, &ClusterContext<'_>) -> T,
-) -> Option<T> {
     let known = desired.nodes.iter().filter_map(|(name, node)| {
         let machine = observed.machine(&node.machine)?;
         Some(node.context(name, machine.address?, machine.instance.as_ref()))
     });
     let known: Vec<NodeContext<'_>> = known.collect();
-    let cluster = ClusterContext::new(&known);
-    Some(render(known.iter().find(|context| context.name == node)?, &cluster))
+    let Some(own) = known.iter().find(|context| context.name == node) else { return Ok(None) };
+    desired.renderer.script(component, kind, own, &ClusterContext::new(&known))
 }
 
 /// The pinned version of the package that determines the component's data format (its "engine"). Falls

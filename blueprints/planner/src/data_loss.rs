@@ -115,10 +115,8 @@ impl DataLossPlan {
     }
 
     pub fn claims_to_back_up(&self) -> impl Iterator<Item = &ClaimName> {
-        self.claims
-            .iter()
-            .filter(|planned| planned.backup == PlannedBackup::New)
-            .map(|planned| &planned.claim)
+        let due = self.claims.iter().filter(|planned| planned.backup == PlannedBackup::New);
+        due.map(|planned| &planned.claim)
     }
 
     /// A claim also stands for its volume, which a run that deletes the claim may leave behind.
@@ -140,17 +138,13 @@ pub fn lost_with_resources(
 
     for path in removals {
         if path.kind == ResourceKind::Volume {
-            lose(
-                Data::DataDisk { resource: path.clone() },
-                "it is no longer declared, or its node changes its zone".to_owned(),
-            );
+            let cause = "it is no longer declared, or its node changes its zone".to_owned();
+            lose(Data::DataDisk { resource: path.clone() }, cause);
         } else if volumes.is_none()
             && let Some((node, loss)) = path.node().zip(desired.data_loss(path))
         {
-            lose(
-                Data::Node { node },
-                format!("its volumes cannot be listed, and deleting its machine {loss}"),
-            );
+            let cause = format!("its volumes cannot be listed, and deleting its machine {loss}");
+            lose(Data::Node { node }, cause);
         }
     }
 
@@ -159,10 +153,8 @@ pub fn lost_with_resources(
         volumes.into_iter().flatten().filter_map(|volume| volume.replicated_by.as_ref()).collect();
     for driver in drivers {
         for node in &removed_nodes {
-            lose(
-                Data::Replicas { node: node.clone(), driver: driver.clone() },
-                "Castrum does not wait for other nodes to rebuild them".to_owned(),
-            );
+            let cause = "Castrum does not wait for other nodes to rebuild them".to_owned();
+            lose(Data::Replicas { node: node.clone(), driver: driver.clone() }, cause);
         }
     }
 
@@ -208,7 +200,7 @@ pub fn lost_with_drains(drained: &BTreeSet<NodeName>, volumes: &[ObservedVolume]
 /// Whether the providers have neither the machine nor the data disk that held a local volume.
 pub fn has_vanished(volume: &ObservedVolume, observed: &Observed) -> bool {
     let Some(node) = &volume.node else { return false };
-    let has_machine = observed.machine_paths().any(|path| path.node().as_ref() == Some(node));
+    let has_machine = observed.machine_path(node).is_some();
     observed.unobserved.is_empty() && !has_machine && !outlives_machine(volume, node, observed)
 }
 

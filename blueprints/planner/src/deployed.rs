@@ -108,19 +108,13 @@ struct Target<'a> {
 
 impl<'a> Target<'a> {
     fn published(manifest: &'a Manifest) -> Self {
-        Self {
-            manifest,
-            digests: manifest.components.iter().map(|component| &component.digest).collect(),
-            rendered: &[],
-        }
+        let digests = manifest.components.iter().map(|component| &component.digest).collect();
+        Self { manifest, digests, rendered: &[] }
     }
 
     fn pending(content: &'a RenderedNode) -> Self {
-        Self {
-            manifest: &content.outline,
-            digests: content.components.iter().map(|rendered| &rendered.digest).collect(),
-            rendered: &content.components,
-        }
+        let digests = content.components.iter().map(|rendered| &rendered.digest).collect();
+        Self { manifest: &content.outline, digests, rendered: &content.components }
     }
 
     /// Whether the node runs `component` with the opposite `restartOn.nodeCertificate`. After a renewal, that change restarts it.

@@ -254,15 +254,13 @@ impl Desired {
     pub(crate) fn infer_role(&self, heartbeat: &Heartbeat) -> Role {
         let renderer = &self.renderer;
         let runs_component_exclusive_to = |role: Role| {
-            let known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
-            known.into_iter().any(|name| {
+            let mut known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
+            known.any(|name| {
                 Role::ALL.into_iter().filter(|&other| renderer.runs_on(name, other.into())).eq([role])
             })
         };
-        [Role::Master, Role::PublicAgent]
-            .into_iter()
-            .find(|role| runs_component_exclusive_to(*role))
-            .unwrap_or(Role::Agent)
+        let mut roles = [Role::Master, Role::PublicAgent].into_iter();
+        roles.find(|role| runs_component_exclusive_to(*role)).unwrap_or(Role::Agent)
     }
 
     /// The observed machines on the SSH or inventory host that is listed for `path`. May include `path`.
@@ -278,10 +276,8 @@ impl Desired {
             return on_host.map(|resource| &resource.path).collect();
         }
         let Some(host) = &spec.host else { return Vec::new() };
-        let on_host = self
-            .undeclared_hosts
-            .iter()
-            .filter(|(_, former)| former.inventory().is_some_and(|former| former.name == host.name));
+        let is_same = |former: &ListedHost| former.inventory().is_some_and(|former| former.name == host.name);
+        let on_host = self.undeclared_hosts.iter().filter(|(_, former)| is_same(former));
         on_host.filter_map(|(path, _)| Some(&observed.resources.get(path)?.path)).collect()
     }
 
@@ -299,7 +295,7 @@ impl Desired {
 
     /// Whether the node runs on an SSH host that the blueprint lists.
     pub fn is_existing_host(&self, node: &DesiredNode) -> bool {
-        matches!(self.resources.get(&node.machine), Some(ResourceSpec::Machine(spec)) if spec.existing.is_some())
+        self.machine_spec(node).is_some_and(|spec| spec.existing.is_some())
     }
 
     /// The machines whose nodes keep their keys. An SSH host that this run has decommissioned is not among them, because
@@ -475,13 +471,12 @@ pub fn resolve(
     for site in blueprint.sites.keys() {
         let provider =
             capabilities.get(site).ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;
-        let infrastructure = Infrastructure::new(blueprint, stack, site, provider)?;
+        let infrastructure = Infrastructure { blueprint, stack, site, capabilities: provider };
+        infrastructure.check()?;
         resources.append(&mut infrastructure.resources());
         for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
-            let image = provider
-                .image_names
-                .then(|| pinned_image(pins, &ImageKey::of(blueprint, group)))
-                .transpose()?;
+            let key = ImageKey::of(blueprint, group);
+            let image = if provider.image_names { Some(pinned_image(pins, &key)?) } else { None };
             if !group.cloud_init.is_empty() && !provider.user_data {
                 return Err(ResolveError::CloudInitUnsupported { group: name.clone() });
             }
@@ -530,6 +525,9 @@ pub fn resolve(
     let undeclared = pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &pins.sites, site));
     let eventually_consistent = capabilities.iter().filter(|(_, provider)| provider.stale_ms > 0);
     let groups = || blueprint.groups.iter();
+    let hooks = groups().filter_map(|(name, group)| Some((name.to_string(), group.hooks.clone()?.into())));
+    let open_ports = groups().map(|(name, group)| (name.clone(), group.open_ports.clone()));
+    let cloud_init = groups().map(|(name, group)| (name.clone(), group.cloud_init.clone()));
     let limits = blueprint.limits.for_agents(nodes.values().filter(|node| node.role != Role::Master).count());
     Ok(Desired {
         cluster: pins.cluster_id.clone(),
@@ -561,15 +559,9 @@ pub fn resolve(
         },
         certificate_lifetime: blueprint.certificate_lifetime,
         authorized_keys: blueprint.access.authorized_keys.clone(),
-        hooks: groups()
-            .filter_map(|(name, group)| Some((name.to_string(), group.hooks.clone()?.into())))
-            .collect(),
-        open_ports: Arc::new(
-            groups().map(|(name, group)| (name.clone(), group.open_ports.clone())).collect(),
-        ),
-        cloud_init: Arc::new(
-            groups().map(|(name, group)| (name.clone(), group.cloud_init.clone())).collect(),
-        ),
+        hooks: hooks.collect(),
+        open_ports: Arc::new(open_ports.collect()),
+        cloud_init: Arc::new(cloud_init.collect()),
         retry: BTreeMap::new(),
         confirmed_lost: BTreeSet::new(),
         keys: Arc::default(),
@@ -579,11 +571,8 @@ pub fn resolve(
 }
 
 fn named_instance(host: &ListedHost) -> Option<CloudInstance> {
-    Some(CloudInstance {
-        provider_id: String::new(),
-        node_name: Some(host.node_name()?.to_owned()),
-        zone: None,
-    })
+    let node_name = Some(host.node_name()?.to_owned());
+    Some(CloudInstance { provider_id: String::new(), node_name, zone: None })
 }
 
 /// See [`DesiredNode::installed_address`]. The member lists have the addresses of the masters.

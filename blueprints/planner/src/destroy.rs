@@ -32,13 +32,8 @@ pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
         if resource.id.is_empty() {
             fail(&mut plan, id.into(), FailureReason::MissingId, observed.taken_at);
         } else if let Some((&(_, is_stuck, _), &blocker)) = blocker {
-            let wait = Wait {
-                subject: id.into(),
-                waits_for: WaitReason::ResourceRemoval { path: blocker.clone() },
-                last_seen: "it still exists".to_owned(),
-                since: observed.taken_at,
-                node: None,
-            };
+            let waits_for = WaitReason::ResourceRemoval { path: blocker.clone() };
+            let wait = Wait::for_removal(path, waits_for, "it still exists", observed.taken_at);
             plan.blocked.push(wait.into_blocked(is_stuck));
         } else {
             add_removal(&mut plan, path, observed, now);
@@ -72,13 +67,7 @@ fn add_removal(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: T
         Some(at) if at <= now => plan.steps.push(step),
         Some(at) => {
             plan.wake_at = Some(plan.wake_at.map_or(at, |earlier| earlier.min(at)));
-            let wait = Wait {
-                subject: step.id.into(),
-                waits_for: WaitReason::Retry { at },
-                last_seen: failure.message.clone(),
-                since: failure.first,
-                node: None,
-            };
+            let wait = Wait::for_removal(path, WaitReason::Retry { at }, &failure.message, failure.first);
             plan.blocked.push(wait.into_blocked(false));
         }
         None => {

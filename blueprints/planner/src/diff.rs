@@ -87,11 +87,8 @@ fn by_name(items: &[Value]) -> BTreeMap<String, &Value> {
 /// The differences between `old` and `new`. If `is_sensitive` holds for the path and one value of a field, both are masked.
 pub fn compare(old: &Fields, new: &Fields, is_sensitive: impl Fn(&str, &Value) -> bool) -> Vec<FieldChange> {
     let mut changes = Vec::new();
-    for path in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+    for path in differing_keys(old, new) {
         let values = [old.get(path), new.get(path)];
-        if values[0] == values[1] {
-            continue;
-        }
         if values.iter().flatten().any(|value| is_sensitive(path, value)) {
             let [from, to] = values.map(|value| value.map(|_| "(sensitive)".to_owned()));
             changes.push(FieldChange { path: path.clone(), from, to });
@@ -103,10 +100,8 @@ pub fn compare(old: &Fields, new: &Fields, is_sensitive: impl Fn(&str, &Value) -
             // Only the type or a line ending differs.
             [from, to] = values.map(|value| value.map(Value::to_string).into_iter().collect());
         }
-        for operation in capture_diff_slices(Algorithm::Myers, &from, &to)
-            .iter()
-            .filter(|operation| operation.tag() != DiffTag::Equal)
-        {
+        let operations = capture_diff_slices(Algorithm::Myers, &from, &to);
+        for operation in operations.iter().filter(|operation| operation.tag() != DiffTag::Equal) {
             let removed = &from[operation.old_range()];
             let added = &to[operation.new_range()];
             for index in 0..removed.len().max(added.len()) {
@@ -119,6 +114,15 @@ pub fn compare(old: &Fields, new: &Fields, is_sensitive: impl Fn(&str, &Value) -
         }
     }
     changes
+}
+
+/// The keys that only one of the maps has, or that have different values, in order.
+pub(crate) fn differing_keys<'a, V: PartialEq>(
+    old: &'a BTreeMap<String, V>,
+    new: &'a BTreeMap<String, V>,
+) -> impl Iterator<Item = &'a String> {
+    let keys: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+    keys.into_iter().filter(move |key| old.get(*key) != new.get(*key))
 }
 
 /// All strings and numbers in `value`, as text.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::names::{NodeName, Timestamp};
+use castrum_model::names::{NodeName, ResourcePath, Timestamp};
 
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{Observed, StepFailure};
@@ -35,6 +35,12 @@ impl Wait {
     /// A wait that affects the node that `subject` is about, if there is one.
     pub(crate) fn new(subject: Subject, waits_for: WaitReason, last_seen: String, since: Timestamp) -> Self {
         Self { node: subject.node(), subject, waits_for, last_seen, since }
+    }
+
+    /// A wait that keeps the resource at `path` from being deleted. It affects no node.
+    pub(crate) fn for_removal(path: &ResourcePath, reason: WaitReason, seen: &str, since: Timestamp) -> Self {
+        let subject = StepId::Remove { path: path.clone() }.into();
+        Self { subject, waits_for: reason, last_seen: seen.to_owned(), since, node: None }
     }
 
     pub(crate) fn into_blocked(self, stalled: bool) -> Blocked {
@@ -139,6 +145,16 @@ impl<'a> Draft<'a> {
     /// Records a wait. It is stalled (cannot end in this run) if `can_progress` is false or its node failed.
     pub(crate) fn wait_or_stall(&mut self, wait: Wait, can_progress: bool) {
         if can_progress { self.wait(wait) } else { self.stall(wait) }
+    }
+
+    /// Records a wait, which fails for `reason` once it has lasted for `timeouts.ready`. Returns whether it has failed.
+    pub(crate) fn wait_or_time_out(&mut self, wait: Wait, reason: FailureReason) -> bool {
+        if self.overdue(wait.since, self.desired.limits.ready_seconds) {
+            self.fail(wait, reason, FailureArea::Platform);
+            return true;
+        }
+        self.wait(wait);
+        false
     }
 
     /// The nodes that have a step, or a wait that can end in this run.

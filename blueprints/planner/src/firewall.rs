@@ -14,17 +14,15 @@ use itertools::Itertools;
 use crate::desired::Desired;
 use crate::observed::Observed;
 use crate::record::ClusterRecord;
-use crate::record::network::is_api_open;
+use crate::record::network::{ipv4, is_api_open};
 
 /// Sources that could reach the API at the last `apply`, and that the blueprint no longer admits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RevokedAccess {
     /// All sources outside `admin`.
     Everyone,
-    Ranges {
-        site: SiteName,
-        ranges: Vec<IpNet>,
-    },
+    /// These ranges of the site's setting `admin`.
+    Ranges { site: SiteName, ranges: Vec<IpNet> },
 }
 
 pub fn revoked_admin_access(
@@ -84,10 +82,7 @@ pub fn peers(desired: &Desired, observed: &Observed) -> Peers {
 }
 
 fn ranges(addresses: &[IpAddr]) -> Vec<String> {
-    let hosts = addresses.iter().filter_map(|address| match *address {
-        IpAddr::V4(address) => Some(Ipv4Net::from(address)),
-        IpAddr::V6(_) => None,
-    });
+    let hosts = addresses.iter().copied().filter_map(ipv4).map(Ipv4Net::from);
     Ipv4Net::aggregate(&hosts.collect()).iter().map(ToString::to_string).collect()
 }
 

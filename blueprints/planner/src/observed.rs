@@ -161,6 +161,11 @@ impl Observed {
         self.resources.get(path)?.machine.as_ref()
     }
 
+    /// The path of the machine of `node`, in whichever site it is. The node need not be declared.
+    pub fn machine_path(&self, node: &NodeName) -> Option<&ResourcePath> {
+        self.machine_paths().find(|path| path.name == node.as_str())
+    }
+
     /// The machines that the nodes of `group` have in `site`.
     pub fn machines_of_group<'a>(
         &'a self,
@@ -359,9 +364,8 @@ impl Observed {
         let failure = self.failures.entry(step.clone()).or_insert(first);
         failure.attempts += 1;
         let counts = &mut failure.failures_by_call;
-        let call = failed
-            .call
-            .filter(|call| counts.len() < MAX_CALLS_PER_STEP as usize || counts.contains_key(call));
+        let has_room = counts.len() < MAX_CALLS_PER_STEP as usize;
+        let call = failed.call.filter(|call| has_room || counts.contains_key(call));
         *counts.entry(call.unwrap_or_default()).or_default() += 1;
         failure.retry_at = failed.retry_at;
         failure.is_retrying = false;

@@ -42,8 +42,8 @@ impl Planner {
         let to_decommission = removal::plan(&mut draft);
         let node_states = enrollment::plan(&mut draft);
         keys::renew(&mut draft, &node_states);
-        let uploads = artifacts::plan(&mut draft, &node_states);
-        rollout::plan(&mut draft, &node_states, uploads, &to_decommission, &mut self.rendered)?;
+        let uploads_stalled = artifacts::plan(&mut draft, &node_states);
+        rollout::plan(&mut draft, &node_states, uploads_stalled, &to_decommission, &mut self.rendered)?;
         draft.detect_deadlock();
         let mut plan = draft.finish();
         for step in &mut plan.steps {

@@ -8,8 +8,8 @@ use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_model::status::ComponentStatus;
 
 use crate::cluster::members;
-use crate::cluster::nodes::{NodeState, NodeStates};
-use crate::cluster::restores::{self, RestoreProgress};
+use crate::cluster::nodes::{NodeState, NodeStates, component_status};
+use crate::cluster::readiness::RestoreProgress;
 use crate::draft::{Draft, Wait};
 use crate::plan::{Action, NodeList, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
@@ -29,7 +29,8 @@ pub(crate) fn plan(
 ) {
     for (name, restore) in draft.desired.state.restores() {
         let is_done = |node_state: &NodeState<'_>| {
-            restores::has_restored(node_state, name, restore)
+            let status = component_status(node_state.heartbeat, name);
+            status.is_some_and(|status| status.restored.as_ref() == Some(&restore.id))
                 && members::is_healthy(node_state.heartbeat, name)
         };
         let participants =
@@ -72,9 +73,10 @@ fn must_participate(
     node_state: &NodeState<'_>,
     name: &ComponentName,
 ) -> bool {
-    let desired = draft.desired;
+    let Draft { desired, observed, .. } = *draft;
+    let may_exist = node_state.heartbeat.is_some()
+        || observed.resources.contains_key(&node_state.node.machine)
+        || !observed.unobserved.is_empty();
     let is_excluded = node_state.node.role == Role::Master && members::excludes(desired, name, node);
-    desired.renderer.runs_on(name, node_state.node.kind())
-        && !is_excluded
-        && !restores::is_gone(draft, node_state)
+    desired.renderer.runs_on(name, node_state.node.kind()) && !is_excluded && may_exist
 }

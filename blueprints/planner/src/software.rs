@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::backup::is_newer;
 use crate::data_loss::DataLoss;
 pub use crate::data_loss::DeletedClaim;
-use crate::diff::ObjectChange;
+use crate::diff::{ObjectChange, differing_keys};
 pub use crate::plan::ReleaseAction;
 use crate::record::ClusterState;
 
@@ -51,11 +51,6 @@ impl ValueDigests {
         let is_inside =
             |key: &str| key.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
         self.0.iter().filter(|(key, _)| is_inside(key)).collect()
-    }
-
-    fn changed_paths(&self, other: &Self) -> BTreeSet<String> {
-        let paths = self.0.keys().chain(other.0.keys());
-        paths.filter(|path| self.0.get(*path) != other.0.get(*path)).cloned().collect()
     }
 }
 
@@ -481,11 +476,8 @@ fn find_conflict(
 ) -> Option<ReleaseConflict> {
     let namespace = desired.namespace.clone();
     if current.namespace != namespace {
-        return Some(ReleaseConflict::Moved {
-            name: name.clone(),
-            from: current.namespace.clone(),
-            to: namespace,
-        });
+        let from = current.namespace.clone();
+        return Some(ReleaseConflict::Moved { name: name.clone(), from, to: namespace });
     }
     if !current.is_managed() && !desired.can_adopt(current) {
         return Some(ReleaseConflict::Foreign { name: name.clone(), namespace });
@@ -548,7 +540,7 @@ fn deploy(
         volumes: Vec::new(),
     };
     let Some(current) = current else { return Some(change) };
-    change.values = desired.values.changed_paths(&current.values);
+    change.values = differing_keys(&desired.values.0, &current.values.0).cloned().collect();
     change.missing.clone_from(&current.missing);
     change.edited.clone_from(&current.edits.reverted);
     change.scaled_down.clone_from(&current.scaled_down);

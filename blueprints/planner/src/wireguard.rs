@@ -10,7 +10,7 @@
 pub mod paths;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use castrum_model::manifest::Peer;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, SiteName};
@@ -20,8 +20,8 @@ use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdates};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
 use crate::observed::Observed;
-use crate::plan::{Action, FailureArea, FailureReason, StepReason, Subject, WaitReason};
-use crate::record::network::{has_clear_traffic, is_wireguard_active};
+use crate::plan::{Action, FailureReason, StepReason, Subject, WaitReason};
+use crate::record::network::{has_clear_traffic, ipv4, is_wireguard_active};
 
 /// A change of the tunnel that interrupts traffic or opens ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,13 +164,6 @@ fn listed_node(
     Some(ListedNode { site: node.machine.site.clone(), address, endpoint, key: None })
 }
 
-fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
-    match address {
-        IpAddr::V4(address) => Some(address),
-        IpAddr::V6(_) => None,
-    }
-}
-
 fn report_of<'a>(node_state: &NodeState<'a>) -> Option<&'a Report> {
     node_state.heartbeat?.status.wireguard.as_ref()
 }
@@ -200,10 +193,5 @@ fn await_node(draft: &mut Draft<'_>, node: &NodeName, last_seen: String) {
     let subject = Subject::Component { component: component.clone(), node: node.clone() };
     let wait =
         Wait::new(subject, WaitReason::Checks { component: component.clone() }, last_seen.clone(), since);
-    if draft.overdue(since, draft.desired.limits.ready_seconds) {
-        let reason = FailureReason::Unhealthy { component, node: node.clone(), last_seen };
-        draft.fail(wait, reason, FailureArea::Platform);
-    } else {
-        draft.wait(wait);
-    }
+    draft.wait_or_time_out(wait, FailureReason::Unhealthy { component, node: node.clone(), last_seen });
 }

@@ -73,7 +73,7 @@ fn members_without_machine<'a>(
     observed: &'a Observed,
 ) -> impl Iterator<Item = &'a NodeName> {
     let is_gone = move |(node, member): &(&NodeName, &Member)| {
-        let path = observed.machine_paths().find(|path| path.name == node.as_str());
+        let path = observed.machine_path(node);
         let address = path.and_then(|path| observed.machine(path)?.address);
         path.is_none() || address.is_some_and(|address| address != member.address)
     };

@@ -67,8 +67,7 @@ pub fn quorum_loss(
     let mut unconfirmed = BTreeSet::new();
     for (node, member) in member_list(desired, component).into_iter().flat_map(|list| &list.members) {
         let heartbeat = observed.recent_heartbeat(node, &desired.limits, now);
-        let path = observed.machine_paths().find(|path| path.name == node.as_str());
-        let machine = path.and_then(|path| observed.machine(path));
+        let machine = observed.machine_path(node).and_then(|path| observed.machine(path));
         let new_address =
             machine.and_then(|machine| machine.address).filter(|address| *address != member.address);
         let is_down = match machine {

@@ -10,6 +10,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use super::{ComponentDeployment, Difference};
+use crate::diff::differing_keys;
 use crate::record::{AppliedConfig, AppliedConfigs, Attribute};
 
 const RESTARTS_FOR_FILE: &str = "the process must restart to read the changed file";
@@ -280,19 +281,18 @@ impl ComponentComparison<'_> {
     /// The most disruptive impact among the templates for which `reads` is true, and its reason.
     fn variable_impact(&self, reads: impl Fn(&Variables) -> bool) -> (ChangeClass, String) {
         let is_read_in = |template: &String| reads(&Variables::in_text(&self.stack.template_text(template)));
+        let process_impact = self.process_impact();
         let mut impacts = Vec::new();
-        for (path, _) in self.component.config.iter().filter(|(_, template)| is_read_in(template)) {
-            match self.process_impact() {
-                ChangeClass::Live => {}
-                class => impacts.push((class, format!("the process reads the setting from `{path}`"))),
+        for (path, template) in &self.component.config {
+            if process_impact != ChangeClass::Live && is_read_in(template) {
+                impacts.push((process_impact, format!("the process reads the setting from `{path}`")));
             }
         }
         if self.component.unit.iter().any(is_read_in) {
             impacts.push((ChangeClass::Restart, "the systemd unit uses the setting".to_owned()));
         }
         if reads(&Variables::in_fields(&self.component.credentials)) {
-            impacts
-                .push((self.process_impact(), "the component's certificates contain the setting".to_owned()));
+            impacts.push((process_impact, "the component's certificates contain the setting".to_owned()));
         }
         if self.component.live_config.values().any(is_read_in) {
             impacts.push((ChangeClass::Live, LIVE_FILE.to_owned()));
@@ -302,10 +302,7 @@ impl ComponentComparison<'_> {
     }
 
     fn config_files_and_unit(&self, before: &AppliedConfig) -> Vec<Difference> {
-        let old = &before.config;
-        let new = &self.desired.config;
-        let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
-        let differing = paths.into_iter().filter(|path| old.get(*path) != new.get(*path));
+        let differing = differing_keys(&before.config, &self.desired.config);
         let difference = |path: &String| {
             Difference::new(Attribute::ConfigFile(path.clone()), self.process_impact(), RESTARTS_FOR_FILE)
         };

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Difference;
 use crate::desired::{Desired, image_name};
+use crate::diff::differing_keys;
 use crate::observed::Observed;
 use crate::record::{
     Attribute, ClusterRecord, ClusterState, MachineConfig, MachineConfigs, NodeLifecycle, StateChange,
@@ -186,9 +187,7 @@ pub fn forget_deleted_nodes(state: &mut ClusterState, desired: &Desired, observe
     if !observed.unobserved.is_empty() {
         return;
     }
-    let exists = |node: &NodeName| {
-        desired.nodes.contains_key(node) || observed.machine_paths().any(|path| path.name == node.as_str())
-    };
+    let exists = |node: &NodeName| desired.nodes.contains_key(node) || observed.machine_path(node).is_some();
     let recorded = state.cordons().keys().chain(state.lifecycles().keys());
     let deleted: Vec<NodeName> = recorded.filter(|node| !exists(node)).cloned().collect();
     for node in deleted {
@@ -219,7 +218,7 @@ pub fn shrunk_volume(
     observed: &Observed,
 ) -> Option<ShrunkVolume> {
     desired.nodes.values().find_map(|node| {
-        let ResourceSpec::Machine(machine) = desired.resources.get(&node.machine)? else { return None };
+        let machine = desired.machine_spec(node)?;
         let sizes = &applied.get(&node.group)?.disk_sizes_gib;
         machine.attached.volumes.iter().zip(sizes).find_map(|(name, &from_gib)| {
             let path =
@@ -374,8 +373,7 @@ fn setting_differences<T: PartialEq>(
     to: &BTreeMap<String, T>,
     text: impl Fn(&T) -> String,
 ) -> Vec<Difference> {
-    let names: BTreeSet<&String> = from.keys().chain(to.keys()).collect();
-    let changed = names.into_iter().filter(|name| from.get(*name) != to.get(*name)).map(|name| {
+    let changed = differing_keys(from, to).map(|name| {
         let [from, to] =
             [from, to].map(|settings| settings.get(name).map_or_else(|| "default".to_owned(), &text));
         let reason = format!("this setting only applies when a machine is created: {REPLACED}");

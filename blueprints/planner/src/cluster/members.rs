@@ -68,7 +68,7 @@ pub(crate) fn is_changing(desired: &Desired) -> bool {
 }
 
 /// The wait that keeps the component from starting on a master that is not a member yet, if any.
-pub(super) fn membership_wait_reason(
+pub(crate) fn membership_wait_reason(
     desired: &Desired,
     live: &ReachableNode<'_>,
     name: &ComponentName,
@@ -122,7 +122,7 @@ pub(crate) fn operation_requested_at(
     if node_state.heartbeat.is_some() && !has_publish_failed(draft, node, node_state) && !has_operation {
         return draft.now;
     }
-    observation.and_then(|observation| observation.published_at).unwrap_or(draft.now)
+    node_state.published_at().unwrap_or(draft.now)
 }
 
 pub(crate) fn member_list_step_id(component: &ComponentName, serial: u64) -> StepId {
@@ -196,7 +196,7 @@ pub(crate) fn recent_heartbeat<'a>(
 
 fn machine<'a>(desired: &Desired, observed: &'a Observed, node: &NodeName) -> Option<&'a ObservedMachine> {
     let declared = desired.nodes.get(node).map(|node| &node.machine);
-    observed.machine(declared.or_else(|| observed.machine_paths().find(|path| path.name == node.as_str()))?)
+    observed.machine(declared.or_else(|| observed.machine_path(node))?)
 }
 
 /// Whether a missing machine may still exist. Nodes can move, so any unobserved site may contain it.

@@ -4,4 +4,3 @@ pub(crate) mod known_failures;
 pub mod members;
 pub(crate) mod nodes;
 pub(crate) mod readiness;
-pub(crate) mod restores;

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use castrum_config::render::Renderer;
 use castrum_model::availability::Availability;
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role, Timestamp};
 use castrum_model::resource::CloudInstance;
 use castrum_model::status::{
@@ -41,6 +42,16 @@ impl<'a> NodeState<'a> {
         self.observed?.published.as_ref()
     }
 
+    /// When the node's newest manifest was first known to be stored on a master.
+    pub(crate) fn published_at(&self) -> Option<Timestamp> {
+        self.observed?.published_at
+    }
+
+    /// The full newest manifest, which is known only for masters.
+    pub(crate) fn manifest(&self) -> Option<&'a Manifest> {
+        self.observed?.manifest.as_deref()
+    }
+
     /// The node's last heartbeat, however old.
     pub(crate) fn last_heartbeat(&self) -> Option<&'a Heartbeat> {
         self.observed?.heartbeat.as_ref()
@@ -57,10 +68,8 @@ pub(crate) type NodeStates<'a> = BTreeMap<&'a NodeName, NodeState<'a>>;
 pub(crate) fn masters<'s, 'a>(
     node_states: &'s NodeStates<'a>,
 ) -> impl Iterator<Item = (&'a NodeName, &'s NodeState<'a>)> {
-    node_states
-        .iter()
-        .map(|(name, state)| (*name, state))
-        .filter(|(_, state)| state.node.role == Role::Master)
+    let masters = node_states.iter().filter(|(_, state)| state.node.role == Role::Master);
+    masters.map(|(name, state)| (*name, state))
 }
 
 /// A node with a recent heartbeat.
@@ -68,13 +77,6 @@ pub(crate) struct ReachableNode<'a> {
     pub(crate) name: &'a NodeName,
     pub(crate) node_state: &'a NodeState<'a>,
     pub(crate) heartbeat: &'a Heartbeat,
-}
-
-impl ReachableNode<'_> {
-    /// When the node's newest manifest was first known to be stored on a master.
-    pub(crate) fn published_at(&self) -> Option<Timestamp> {
-        self.node_state.observed?.published_at
-    }
 }
 
 /// The pending update of one node, as input to the rollout.
@@ -249,11 +251,8 @@ pub(crate) fn failed_agent_update<'a>(
     desired: &Desired,
     heartbeat: &'a Heartbeat,
 ) -> Option<&'a FailedAgentUpdate> {
-    heartbeat
-        .status
-        .failed_agent_update
-        .as_ref()
-        .filter(|failed| failed.agent == desired.agent(&heartbeat.status.node).digest)
+    let failed = heartbeat.status.failed_agent_update.as_ref()?;
+    (failed.agent == desired.agent(&heartbeat.status.node).digest).then_some(failed)
 }
 
 /// The generation (sequence number) for the node's next manifest: one above the highest known.
@@ -297,7 +296,7 @@ pub(crate) fn last_enabled_components<'a>(
 pub(crate) fn waiting_since(node_state: &NodeState<'_>, name: &ComponentName, now: Timestamp) -> Timestamp {
     let since =
         node_state.observed.and_then(|observed| observed.furthest_phase.get(name)).map(|(_, since)| *since);
-    since.or(node_state.observed.and_then(|observed| observed.published_at)).unwrap_or(now)
+    since.or(node_state.published_at()).unwrap_or(now)
 }
 
 /// How long the node may take to become healthy after a change, including the drain timeout if it is being
@@ -355,8 +354,7 @@ pub(crate) fn has_desired_credentials(desired: &Desired, node: &NodeName, status
 
 /// The blobs stored on any reachable master.
 pub(crate) fn stored_blobs<'a>(node_states: &NodeStates<'a>) -> BTreeSet<&'a Digest> {
-    let masters = |s: &&NodeState<'a>| s.node.role == Role::Master;
-    node_states.values().filter(masters).flat_map(blobs_of).collect()
+    masters(node_states).flat_map(|(_, state)| blobs_of(state)).collect()
 }
 
 /// The blobs that the node reports, plus those uploaded since its report.

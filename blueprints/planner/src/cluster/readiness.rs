@@ -1,30 +1,32 @@
 //! Counts the healthy instances of each component, and decides whether a component's dependencies are ready on a node.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::firewall;
 use castrum_config::render::Renderer;
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::wireguard::COMPONENT as WIREGUARD;
+use itertools::Itertools;
 
 use super::members;
 use super::nodes::{self, NodeState, NodeStates, ReachableNode};
-use super::restores::RestoreProgress;
 use crate::draft::Draft;
 use crate::plan::{DependencyHealth, WaitReason};
+use crate::record::PendingRestore;
 use crate::wireguard;
 
-/// Whether missing blobs can still be uploaded to the artifact store in this run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UploadOutlook {
-    CanProgress,
-    Stalled,
-}
+/// The pending restores whose snapshot is on a master.
+pub(crate) type RestoreProgress = BTreeMap<ComponentName, PendingRestore>;
+
+/// For each component, the components that wait for it, directly or through others.
+pub(crate) type Dependents<'a> = BTreeMap<&'a ComponentName, BTreeSet<&'a ComponentName>>;
 
 /// Cluster-wide health counts for each component, computed once per plan.
 pub(crate) struct ClusterReadiness<'a> {
     components: BTreeMap<&'a ComponentName, InstanceCounts>,
     pub(crate) blobs: BTreeSet<&'a Digest>,
+    /// Whether missing blobs can no longer be uploaded to the artifact store in this run.
     pub(crate) uploads_stalled: bool,
     pub(crate) addresses_missing: usize,
     pub(crate) restores: RestoreProgress,
@@ -47,7 +49,7 @@ pub(crate) struct Instances {
 }
 
 impl<'a> ClusterReadiness<'a> {
-    pub(crate) fn new(draft: &Draft<'a>, node_states: &NodeStates<'a>, uploads: UploadOutlook) -> Self {
+    pub(crate) fn new(draft: &Draft<'a>, node_states: &NodeStates<'a>, uploads_stalled: bool) -> Self {
         let desired = draft.desired;
         let mut components: BTreeMap<&ComponentName, InstanceCounts> =
             desired.renderer.names().map(|name| (name, InstanceCounts::default())).collect();
@@ -55,8 +57,7 @@ impl<'a> ClusterReadiness<'a> {
             let is_master = node_state.node.role == Role::Master;
             for name in desired.components(node_state.node.kind()) {
                 // A master that is not a member yet does not count towards the quorum size.
-                let list = || members::member_list(desired, name);
-                if is_master && list().is_some_and(|list| !list.members.contains_key(*node)) {
+                if is_master && members::excludes(desired, name, node) {
                     continue;
                 }
 
@@ -75,7 +76,6 @@ impl<'a> ClusterReadiness<'a> {
 
         let addresses_missing = node_states.values().filter(|s| s.address.is_none() && !s.failed).count();
         let blobs = nodes::stored_blobs(node_states);
-        let uploads_stalled = uploads == UploadOutlook::Stalled;
         let mut restores = desired.state.restores().clone();
         restores.retain(|_, restore| blobs.contains(&restore.snapshot.digest));
         Self { components, blobs, uploads_stalled, addresses_missing, restores }
@@ -110,18 +110,19 @@ impl<'a> ClusterReadiness<'a> {
     }
 }
 
-/// The wait that keeps component `name` from starting on the node, if any.
-pub(crate) fn start_wait_reason(
-    draft: &Draft<'_>,
-    readiness: &ClusterReadiness<'_>,
-    live: &ReachableNode<'_>,
-    name: &ComponentName,
-) -> Option<WaitReason> {
-    let others = dependency_wait_reason(draft, readiness, live, name);
-    others.or_else(|| members::membership_wait_reason(draft.desired, live, name))
+pub(crate) fn transitive_dependents(renderer: &Renderer) -> Dependents<'_> {
+    let mut dependents = Dependents::new();
+    for name in renderer.names().sorted_by_key(|name| Reverse(renderer.wave(name))) {
+        let mut waiting = dependents.entry(name).or_default().clone();
+        waiting.insert(name);
+        for required in renderer.requires(name) {
+            dependents.entry(required).or_default().extend(waiting.iter().copied());
+        }
+    }
+    dependents
 }
 
-/// Like [`start_wait_reason`], but ignores whether the node is a member.
+/// The wait that keeps component `name` from starting on the node, if any. Ignores whether the node is a member.
 pub(crate) fn dependency_wait_reason(
     draft: &Draft<'_>,
     readiness: &ClusterReadiness<'_>,

@@ -26,41 +26,21 @@ pub(super) const AGENT: Port = Port { number: AGENT_PORT, protocol: Protocol::Tc
 
 /// Builds the desired resources of one site.
 pub(super) struct Infrastructure<'a> {
-    blueprint: &'a Blueprint,
-    stack: &'a Stack,
-    site: &'a SiteName,
-    capabilities: &'a Capabilities,
+    pub(super) blueprint: &'a Blueprint,
+    pub(super) stack: &'a Stack,
+    pub(super) site: &'a SiteName,
+    pub(super) capabilities: &'a Capabilities,
 }
 
 impl<'a> Infrastructure<'a> {
-    pub(super) fn new(
-        blueprint: &'a Blueprint,
-        stack: &'a Stack,
-        site: &'a SiteName,
-        capabilities: &'a Capabilities,
-    ) -> Result<Self, ResolveError> {
-        let infrastructure = Self { blueprint, stack, site, capabilities };
-        infrastructure.check_images()?;
-        infrastructure.check_architectures()?;
-        infrastructure.check_node_ranges()?;
-        Ok(infrastructure)
+    /// Fails if the site's provider cannot build what the blueprint declares.
+    pub(super) fn check(&self) -> Result<(), ResolveError> {
+        self.check_images()?;
+        self.check_architectures()?;
+        self.check_node_ranges()
     }
 
-    /// Only the site's firewall; empty if its provider has none.
-    pub(super) fn firewall_of(
-        blueprint: &'a Blueprint,
-        stack: &'a Stack,
-        site: &'a SiteName,
-        capabilities: &'a Capabilities,
-    ) -> Result<BTreeMap<ResourcePath, ResourceSpec>, ResolveError> {
-        let infrastructure = Self { blueprint, stack, site, capabilities };
-        infrastructure.check_node_ranges()?;
-        let mut resources = infrastructure.resources();
-        resources.retain(|path, _| path.kind == ResourceKind::Firewall);
-        Ok(resources)
-    }
-
-    fn check_node_ranges(&self) -> Result<(), ResolveError> {
+    pub(super) fn check_node_ranges(&self) -> Result<(), ResolveError> {
         if !self.supports(ResourceKind::Firewall) || !self.has_nodes(self.site) || self.stack.has_wireguard()
         {
             return Ok(());
@@ -245,9 +225,8 @@ impl<'a> Infrastructure<'a> {
         }
 
         for component in self.components_of(groups) {
-            let is_public = groups
-                .iter()
-                .any(|group| component.runs_on(group.kind()) && component.is_public_on(group.role));
+            let mut running = groups.iter().filter(|group| component.runs_on(group.kind()));
+            let is_public = running.any(|group| component.is_public_on(group.role));
             for port in &component.ports {
                 match port.from {
                     PortScope::Node => {}
@@ -452,10 +431,8 @@ fn merge_ranges(rules: BTreeSet<FirewallRule>) -> Vec<FirewallRule> {
 
 /// The name of an image's resource.
 fn resource_name(image: &ImageSpec) -> String {
-    let name = image
-        .source
-        .as_ref()
-        .map_or_else(|| image.release.replace('.', "-"), |source| image_name(&source.sha256));
+    let from_file = image.source.as_ref().map(|source| image_name(&source.sha256));
+    let name = from_file.unwrap_or_else(|| image.release.replace('.', "-"));
     if image.architecture.is_default() { name } else { format!("{name}-{}", image.architecture) }
 }
 

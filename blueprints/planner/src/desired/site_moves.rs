@@ -1,7 +1,6 @@
 //! The firewalls that a cluster needs while groups move between sites: each must admit the old nodes and the new ones.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use castrum_config::blueprint::{Blueprint, CommonSettings, Group, Site};
 use castrum_config::stack::Stack;
@@ -12,6 +11,7 @@ use castrum_model::resource::{Capabilities, ResourceSpec};
 use super::ResolveError;
 use super::infrastructure::Infrastructure;
 use crate::observed::Observed;
+use crate::record::network::ipv4;
 use crate::record::{LockedSite, Pins};
 
 /// The moves between sites that have not ended.
@@ -40,7 +40,10 @@ impl SiteMoves {
         let both = with_departing_groups(blueprint, pins);
         let mut firewalls = BTreeMap::new();
         for (site, provider) in capabilities.iter().filter(|(site, _)| both.sites.contains_key(*site)) {
-            firewalls.extend(Infrastructure::firewall_of(&both, stack, site, provider)?);
+            let infrastructure = Infrastructure { blueprint: &both, stack, site, capabilities: provider };
+            infrastructure.check_node_ranges()?;
+            let resources = infrastructure.resources().into_iter();
+            firewalls.extend(resources.filter(|(path, _)| path.kind == ResourceKind::Firewall));
         }
         let emptied = blueprint.sites.keys().filter(|site| blueprint.populated_groups(site).next().is_none());
         Ok(Self { departures, firewalls, emptied: emptied.cloned().collect() })
@@ -102,10 +105,8 @@ fn add_known_ranges(site: &mut Site, pinned: &LockedSite) {
     let hosts = pinned.hosts.iter().filter_map(|(node, host)| {
         let host = host.ssh()?;
         let recorded = pinned.node_addresses.get(node).copied();
-        match recorded.or(host.private_address).or_else(|| host.address.parse().ok())? {
-            IpAddr::V4(address) => Some(Ipv4Net::from(address)),
-            IpAddr::V6(_) => None,
-        }
+        let address = recorded.or(host.private_address).or_else(|| host.address.parse().ok())?;
+        ipv4(address).map(Ipv4Net::from)
     });
     let listed = site.node_ranges.iter().filter_map(|range| range.parse().ok());
     let ranges: Vec<_> = hosts.chain(listed).chain(CommonSettings::read(&pinned.settings).cidr).collect();

@@ -7,7 +7,7 @@ pub(crate) mod resources;
 use castrum_model::names::ResourcePath;
 
 use crate::draft::{Draft, Wait};
-use crate::plan::{StepId, Subject, WaitReason};
+use crate::plan::{Subject, WaitReason};
 
 /// A wait that keeps the resource at `path` from being created or updated.
 fn resource_wait(draft: &Draft<'_>, path: &ResourcePath, waits_for: WaitReason, last_seen: &str) -> Wait {
@@ -17,7 +17,5 @@ fn resource_wait(draft: &Draft<'_>, path: &ResourcePath, waits_for: WaitReason, 
 
 /// A wait that keeps the resource at `path` from being deleted.
 fn removal_wait(draft: &Draft<'_>, path: &ResourcePath, waits_for: WaitReason, last_seen: &str) -> Wait {
-    let subject = StepId::Remove { path: path.clone() }.into();
-    let since = draft.observed.taken_at;
-    Wait { subject, waits_for, last_seen: last_seen.to_owned(), since, node: None }
+    Wait::for_removal(path, waits_for, last_seen, draft.observed.taken_at)
 }

@@ -7,6 +7,7 @@
 mod masters;
 mod selection;
 
+use castrum_model::manifest::Manifest;
 use castrum_model::membership::{Member, MemberChange, MemberList, MemberOrigin, PendingMemberChange};
 use castrum_model::names::{ComponentName, NodeName};
 
@@ -162,17 +163,14 @@ fn continue_change(
         node: Some(executor.clone()),
     };
 
-    if draft.overdue(since, draft.desired.limits.ready_seconds) {
-        let health = |(node, entry)| members::health(draft, node_states, name, node, entry);
-        let unhealthy = member_list.voters().map(health).find_map(unhealthy_reason);
-        let reason = FailureReason::MemberChangeTimeout {
-            waits_for: wait.waits_for.clone(),
-            last_seen: wait.last_seen.clone(),
-            unhealthy,
-        };
-        return draft.fail(wait, reason, FailureArea::Platform);
-    }
-    draft.wait(wait);
+    let health = |(node, entry)| members::health(draft, node_states, name, node, entry);
+    let unhealthy = member_list.voters().map(health).find_map(unhealthy_reason);
+    let reason = FailureReason::MemberChangeTimeout {
+        waits_for: wait.waits_for.clone(),
+        last_seen: wait.last_seen.clone(),
+        unhealthy,
+    };
+    draft.wait_or_time_out(wait, reason);
 }
 
 /// Why a member is unhealthy. `None` for a healthy or dead member.
@@ -282,7 +280,6 @@ fn is_idle(observation: &ObservedNode, name: &ComponentName) -> bool {
 
 /// Whether a master can execute a member operation: it is reachable, with no rollback or revoked manifest.
 fn can_execute(node_state: &NodeState<'_>) -> bool {
-    let manifest = node_state.observed.and_then(|observation| observation.manifest.as_ref());
-    let unknown = manifest.is_some_and(|manifest| manifest.is_placeholder());
+    let unknown = node_state.manifest().is_some_and(Manifest::is_placeholder);
     node_state.heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_none()) && !unknown
 }

@@ -1,7 +1,7 @@
 //! What the record says about the network: the addresses of hosts, access to the API, and WireGuard.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::firewall::COMPONENT;
@@ -33,6 +33,11 @@ pub(crate) fn host_addresses(pins: &Pins) -> BTreeMap<ResourcePath, IpAddr> {
         }
     }
     addresses
+}
+
+/// `None` for an IPv6 address, which neither the firewalls nor the tunnel handle.
+pub(crate) fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    if let IpAddr::V4(address) = address { Some(address) } else { None }
 }
 
 /// Whether the nodes send their traffic through the tunnel.

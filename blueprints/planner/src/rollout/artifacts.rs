@@ -1,23 +1,23 @@
 //! Uploads artifacts to one reachable master. All other nodes download them from their peers.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use castrum_config::render::Renderer;
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ComponentName, Digest, NodeName};
+use castrum_model::names::{Digest, NodeName};
 
 use crate::cluster::nodes::{self, NodeStates, blobs_of, stored_blobs};
-use crate::cluster::readiness::UploadOutlook;
+use crate::cluster::readiness::transitive_dependents;
 use crate::draft::Draft;
 use crate::plan::{Action, StepId, StepReason};
 
-pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> UploadOutlook {
+/// Returns whether the uploads are stalled: blobs are missing, and no master can receive them in this run.
+pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> bool {
     let required = required_blobs(draft);
     let stored = stored_blobs(node_states);
     let missing: Vec<Blob> = required.iter().filter(|blob| !stored.contains(&blob.digest)).cloned().collect();
     if missing.is_empty() {
-        return UploadOutlook::CanProgress;
+        return false;
     }
     let masters = || nodes::masters(node_states).filter(|(_, state)| !state.failed);
     let has_failed = |node: &NodeName| draft.has_failed_permanently(&StepId::Upload { node: node.clone() });
@@ -32,7 +32,7 @@ pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> Uploa
         let reason = StepReason::MissingArtifacts { missing: missing.len(), total: required.len() };
         draft.step(Action::Upload { node: name.clone(), blobs: missing }, reason);
     }
-    if stalled { UploadOutlook::Stalled } else { UploadOutlook::CanProgress }
+    stalled
 }
 
 /// The blobs to upload: the agent binary, which new nodes need first, then the bundles, then the snapshots to restore.
@@ -51,20 +51,4 @@ fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
         }
     }
     blobs
-}
-
-/// For each component, the components that wait for it, directly or through others.
-fn transitive_dependents(renderer: &Renderer) -> BTreeMap<&ComponentName, BTreeSet<&ComponentName>> {
-    let mut last_wave_first: Vec<_> = renderer.names().collect();
-    last_wave_first.sort_by_key(|name| Reverse(renderer.wave(name)));
-
-    let mut dependents: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for name in last_wave_first {
-        let mut waiting = dependents.entry(name).or_default().clone();
-        waiting.insert(name);
-        for required in renderer.requires(name) {
-            dependents.entry(required).or_default().extend(waiting.iter().copied());
-        }
-    }
-    dependents
 }

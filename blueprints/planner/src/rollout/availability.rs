@@ -50,7 +50,8 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
 /// When the timeout of a cordon or drain starts: at the request, or later if the node got a new manifest or a
 /// drainable component changed its phase.
 fn wait_start(draft: &Draft<'_>, live: &ReachableNode<'_>, pinned: Option<&PinnedAvailability>) -> Timestamp {
-    let requested_at = pinned.map(|pinned| pinned.since).or(live.published_at()).unwrap_or(live.heartbeat.at);
+    let published_at = live.node_state.published_at().unwrap_or(live.heartbeat.at);
+    let requested_at = pinned.map_or(published_at, |pinned| pinned.since);
     let components = &live.heartbeat.status.components;
     let drainable = draft.desired.drainable_components(live.node_state.node);
     let phase_changes =

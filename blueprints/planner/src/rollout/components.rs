@@ -6,8 +6,9 @@
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::Phase;
 
+use crate::cluster::members::membership_wait_reason;
 use crate::cluster::nodes::{self, ReachableNode};
-use crate::cluster::readiness::{ClusterReadiness, start_wait_reason};
+use crate::cluster::readiness::{ClusterReadiness, dependency_wait_reason};
 use crate::draft::{Draft, Wait};
 use crate::plan::{FailureArea, FailureReason, Subject, WaitReason};
 use crate::safety::crash_loop;
@@ -27,7 +28,8 @@ pub(super) fn enabled_components<'a>(
             enabled.push(name);
             continue;
         }
-        let Some(waits_for) = start_wait_reason(draft, readiness, live, name) else {
+        let dependency = dependency_wait_reason(draft, readiness, live, name);
+        let Some(waits_for) = dependency.or_else(|| membership_wait_reason(desired, live, name)) else {
             enabled.push(name);
             continue;
         };
@@ -117,24 +119,14 @@ fn last_possible_repair(draft: &Draft<'_>, live: &ReachableNode<'_>) -> Timestam
 fn await_manifest(draft: &mut Draft<'_>, live: &ReachableNode<'_>) -> bool {
     let Some(published) = live.node_state.pending_manifest() else { return false };
     let status = &live.heartbeat.status;
-    let since = live.published_at().unwrap_or(draft.now);
+    let since = live.node_state.published_at().unwrap_or(draft.now);
     let node = live.name.clone();
     let generation = published.generation;
     let last_seen = format!("the node is at generation {}", status.generation);
-    let wait = Wait::new(
-        Subject::Agent { node: node.clone() },
-        WaitReason::Manifest { generation },
-        last_seen,
-        since,
-    );
-    let overdue = draft.overdue(since, draft.desired.limits.ready_seconds);
-    if overdue {
-        let reason = FailureReason::ManifestTimeout { node, generation, message: status.problem.clone() };
-        draft.fail(wait, reason, FailureArea::Platform);
-    } else {
-        draft.wait(wait);
-    }
-    overdue
+    let subject = Subject::Agent { node: node.clone() };
+    let wait = Wait::new(subject, WaitReason::Manifest { generation }, last_seen, since);
+    let reason = FailureReason::ManifestTimeout { node, generation, message: status.problem.clone() };
+    draft.wait_or_time_out(wait, reason)
 }
 
 /// Waits up to the ready timeout for the agent to recover from a problem that it reports. `already_failed`

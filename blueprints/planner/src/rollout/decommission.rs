@@ -154,12 +154,8 @@ pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepRe
             if draft.desired.state.scaling().is_leaving(&node) && !is_off(draft.observed, &node) =>
         {
             let reason = FailureReason::DrainTimeout { workloads };
-            return draft.add_failure(
-                Subject::Node { node },
-                reason,
-                draft.observed.taken_at,
-                FailureArea::Platform,
-            );
+            let since = draft.observed.taken_at;
+            return draft.add_failure(Subject::Node { node }, reason, since, FailureArea::Platform);
         }
         Some(DecommissionStage::DrainTimedOut(workload)) => {
             (DecommissionStep::Force, StepReason::DrainTimeout { workload: *workload })
@@ -170,8 +166,8 @@ pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepRe
 }
 
 fn is_off(observed: &Observed, node: &NodeName) -> bool {
-    let path = observed.machine_paths().find(|path| path.name == node.as_str());
-    path.and_then(|path| observed.machine(path)).is_some_and(|machine| machine.power == PowerState::Off)
+    let machine = observed.machine_path(node).and_then(|path| observed.machine(path));
+    machine.is_some_and(|machine| machine.power == PowerState::Off)
 }
 
 /// Uncordons the nodes that were being decommissioned but are declared again, unless the operator cordoned

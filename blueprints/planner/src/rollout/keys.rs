@@ -89,15 +89,12 @@ pub(super) fn await_new_keys(draft: &mut Draft<'_>, live: &ReachableNode<'_>, ma
     if has_keys || live.node_state.pending_manifest().is_some() {
         return;
     }
-    let since = live.published_at().unwrap_or(draft.now);
+    let since = live.node_state.published_at().unwrap_or(draft.now);
     let problem = live.heartbeat.status.problem.as_deref();
     let last_seen = problem.unwrap_or("the agent still uses the previous keys").to_owned();
     let subject = Subject::Keys { node: live.name.clone() };
     let wait = Wait::new(subject, WaitReason::AgentRestart, last_seen.clone(), since);
-    if !draft.overdue(since, draft.desired.limits.ready_seconds) {
-        return draft.wait(wait);
-    }
-    draft.fail(wait, FailureReason::KeysTimeout { last_seen }, FailureArea::Platform);
+    draft.wait_or_time_out(wait, FailureReason::KeysTimeout { last_seen });
 }
 
 /// Why the node has not reached the current rotation stage, or `None` if it has.

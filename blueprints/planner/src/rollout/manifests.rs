@@ -20,7 +20,7 @@ use castrum_model::wireguard::ListedNode;
 
 use crate::cluster::members;
 use crate::cluster::nodes::{NodeState, NodeStates};
-use crate::cluster::restores::RestoreProgress;
+use crate::cluster::readiness::RestoreProgress;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
 use crate::firewall;

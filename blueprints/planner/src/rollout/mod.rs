@@ -21,7 +21,7 @@ use crate::cluster::members;
 use crate::cluster::nodes::{
     self, AgentChange, NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode,
 };
-use crate::cluster::readiness::{ClusterReadiness, UploadOutlook};
+use crate::cluster::readiness::ClusterReadiness;
 use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::safety::preflight;
@@ -37,7 +37,7 @@ use upgrade_order::UpgradeOrder;
 pub(crate) fn plan<'a>(
     draft: &mut Draft<'a>,
     node_states: &NodeStates<'a>,
-    uploads: UploadOutlook,
+    uploads_stalled: bool,
     to_decommission: &[&'a ResourcePath],
     cache: &mut RenderCache,
 ) -> Result<(), RenderError> {
@@ -50,7 +50,7 @@ pub(crate) fn plan<'a>(
     }
 
     let Some(order) = UpgradeOrder::observe(draft, node_states) else { return Ok(()) };
-    let readiness = ClusterReadiness::new(draft, node_states, uploads);
+    let readiness = ClusterReadiness::new(draft, node_states, uploads_stalled);
     let peers = firewall::peers(desired, draft.observed);
     cache.update_inputs(desired, &contexts, &peers, &readiness.restores);
     cache.hold_versions(order.held_versions());

@@ -132,19 +132,14 @@ fn reason(
     let starts_components =
         || manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
 
+    let agent_changes = update.agent != AgentChange::None;
     let components_change = !update.differing.is_empty();
-    if update.agent != AgentChange::None {
-        return if components_change {
-            StepReason::AgentAndComponentsChanged
-        } else {
-            StepReason::AgentChanged
-        };
-    }
-    if components_change {
-        return if keys_change { StepReason::KeysChangedWithRestart } else { StepReason::ComponentsChanged };
-    }
 
     match (availability, manifest.member_operations.values().next()) {
+        _ if agent_changes && components_change => StepReason::AgentAndComponentsChanged,
+        _ if agent_changes => StepReason::AgentChanged,
+        _ if components_change && keys_change => StepReason::KeysChangedWithRestart,
+        _ if components_change => StepReason::ComponentsChanged,
         (None, Some(operation)) => operation_reason(operation),
         _ if keys_change => StepReason::KeysChanged,
         (Some(want), _) => StepReason::Availability { want },

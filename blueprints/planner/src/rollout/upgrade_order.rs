@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use castrum_config::render::ComponentVersion;
-use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, NodeName, Role};
 
 use super::components::describe_generation;
@@ -54,10 +53,10 @@ impl<'a> UpgradeOrder<'a> {
             };
 
             let versions: Vec<_> = masters()
-                .filter_map(|(_, state)| ComponentVersion::of(manifest(state)?.component(component)?))
+                .filter_map(|(_, state)| ComponentVersion::of(state.manifest()?.component(component)?))
                 .collect();
             let runs_unknown_version = |state: &NodeState<'_>| {
-                manifest(state).is_none() && nodes::component_status(state.heartbeat, component).is_some()
+                state.manifest().is_none() && nodes::component_status(state.heartbeat, component).is_some()
             };
 
             if let Some(deployed) = versions.first().cloned() {
@@ -146,7 +145,7 @@ fn masters_behind<'a>(
     }
 
     let is_upgraded = |state: &NodeState<'_>| {
-        let published = manifest(state).and_then(|manifest| manifest.component(name));
+        let published = state.manifest().and_then(|manifest| manifest.component(name));
         let running = published.zip(nodes::component_status(state.heartbeat, name));
         nodes::is_healthy(state, name)
             && running.is_some_and(|(published, status)| {
@@ -157,8 +156,4 @@ fn masters_behind<'a>(
         state.observed.is_some_and(|observed| observed.published.is_some()) && !is_upgraded(state)
     });
     behind.map(|(node, _)| node).collect()
-}
-
-fn manifest<'a>(master: &NodeState<'a>) -> Option<&'a Manifest> {
-    master.observed?.manifest.as_deref()
 }

@@ -20,6 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::change::Change;
+use crate::cluster::readiness::{Dependents, transitive_dependents};
 use crate::desired::Desired;
 use crate::observed::Observed;
 use crate::plan::{Action, Forecast, NodeList, Plan};
@@ -135,7 +136,7 @@ pub fn check_disruption(
 
     let mut capacity = ClusterCapacity::new(declared, desired, observed, now);
     let mut rules = RuleChecker::new(desired, &capacity);
-    let impact = ChangeImpact::new(desired, without_restart);
+    let impact = ChangeImpact { dependents: transitive_dependents(&desired.renderer), without_restart };
     for (index, round) in forecast.rounds.iter().enumerate() {
         rules.check(&capacity, &impact.round_disruption(&capacity, round), Some(index + 1));
         capacity.complete_round(round);
@@ -171,29 +172,12 @@ impl<'a> Disruption<'a> {
 
 /// Finds the components that a change interrupts.
 struct ChangeImpact<'a> {
-    /// Maps each component to itself and all of its transitive dependents.
-    dependents: BTreeMap<&'a ComponentName, BTreeSet<&'a ComponentName>>,
+    dependents: Dependents<'a>,
     /// The components whose change needs no restart.
     without_restart: BTreeSet<&'a ComponentName>,
 }
 
 impl<'a> ChangeImpact<'a> {
-    fn new(desired: &'a Desired, without_restart: BTreeSet<&'a ComponentName>) -> Self {
-        let renderer = &desired.renderer;
-        let mut names: Vec<&ComponentName> = renderer.names().collect();
-        names.sort_by_key(|name| std::cmp::Reverse(renderer.wave(name)));
-        let mut dependents: BTreeMap<_, BTreeSet<&ComponentName>> = BTreeMap::new();
-        for name in names {
-            let affected: BTreeSet<_> =
-                dependents.get(name).into_iter().flatten().copied().chain([name]).collect();
-            for required in renderer.requires(name) {
-                dependents.entry(required).or_default().extend(&affected);
-            }
-            dependents.insert(name, affected);
-        }
-        Self { dependents, without_restart }
-    }
-
     fn with_dependents(&self, name: &'a ComponentName) -> impl Iterator<Item = &'a ComponentName> {
         self.dependents.get(name).into_iter().flatten().copied().chain([name])
     }

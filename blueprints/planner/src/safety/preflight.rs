@@ -53,13 +53,9 @@ pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     for (name, report) in blocked {
         let excused = excused_peers(draft, &node_states[name]);
         let Some(failure) = report.errors_excluding(&excused).next() else { continue };
-        draft.wait(Wait {
-            subject: Subject::Preflight { node: name.clone() },
-            waits_for: WaitReason::Preflight,
-            last_seen: reason(report, failure).to_string(),
-            since: reported_at(&node_states[name]),
-            node: Some(name.clone()),
-        });
+        let subject = Subject::Preflight { node: name.clone() };
+        let last_seen = reason(report, failure).to_string();
+        draft.wait(Wait::new(subject, WaitReason::Preflight, last_seen, reported_at(&node_states[name])));
     }
 }
 

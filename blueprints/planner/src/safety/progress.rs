@@ -158,11 +158,9 @@ fn is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>, name: &ComponentNam
         return false;
     }
     let crashing_since = || crash_loop::crashing_since(draft, node_state, name);
-    has_elapsed(
-        draft,
-        waiting_since(node_state, name, draft.now),
-        ready_timeout_seconds(draft.desired, heartbeat),
-    ) || crashing_since().is_some_and(|since| has_elapsed(draft, since, crash_loop::GRACE_SECONDS))
+    let since = waiting_since(node_state, name, draft.now);
+    has_elapsed(draft, since, ready_timeout_seconds(draft.desired, heartbeat))
+        || crashing_since().is_some_and(|since| has_elapsed(draft, since, crash_loop::GRACE_SECONDS))
 }
 
 /// Like [`Draft::overdue`], but does not schedule a planning round.
@@ -180,16 +178,10 @@ fn manifest_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
 /// Whether a node is still cordoned after the time that its drain and its update may take.
 fn uncordon_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let limits = &draft.desired.limits;
-    let since = node_state.observed.and_then(|observation| observation.published_at).unwrap_or(draft.now);
-    is_uncordoning(node_state)
-        && has_elapsed(
-            draft,
-            since,
-            limits
-                .ready_seconds
-                .saturating_add(limits.drain_seconds)
-                .saturating_add(draft.desired.os_update_seconds),
-        )
+    let since = node_state.published_at().unwrap_or(draft.now);
+    let update_seconds = limits.ready_seconds.saturating_add(draft.desired.os_update_seconds);
+    let seconds = update_seconds.saturating_add(limits.drain_seconds);
+    is_uncordoning(node_state) && has_elapsed(draft, since, seconds)
 }
 
 /// Whether membership can no longer change in this run: a member is stuck, the majority is gone, an operation

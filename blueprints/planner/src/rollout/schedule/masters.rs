@@ -112,7 +112,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
     /// for long enough, because none of them can roll back afterwards.
     fn check_final_bake(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
         let context = self.context;
-        let manifest_of = |other: &NodeName| context.node_states.get(other)?.observed?.manifest.as_deref();
+        let manifest_of = |other: &NodeName| context.node_states.get(other)?.manifest();
         if last_to_upgrade(context.desired, node, differing.iter().copied(), manifest_of).is_empty() {
             return Ok(());
         }

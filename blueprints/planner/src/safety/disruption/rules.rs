@@ -214,13 +214,8 @@ impl<'a> RuleChecker<'a> {
         }
         if removes && taken_down.len() == serving && self.private > 0 {
             let consequence = "no private agent would be available".to_owned();
-            self.add_violation(
-                AvailabilityRule::Agents,
-                Scope::Role(Role::Agent),
-                point,
-                taken_down,
-                consequence,
-            );
+            let scope = Scope::Role(Role::Agent);
+            self.add_violation(AvailabilityRule::Agents, scope, point, taken_down, consequence);
         }
     }
 
