@@ -258,6 +258,8 @@ pub struct SettingRule {
 /// The eight categories of the platform layer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Category {
     /// Cluster membership and shared state.
     #[default]

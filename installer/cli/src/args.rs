@@ -14,6 +14,7 @@ mod state;
 mod volume;
 mod watch;
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use castrum_config::document::VariableInputs;
@@ -319,10 +320,8 @@ impl Init {
     /// The argument that names the file to write, and not a host.
     pub fn blueprint(&self) -> Option<&PathBuf> {
         self.targets.iter().find(|path| {
-            path.as_os_str() == "-"
-                || path
-                    .extension()
-                    .is_some_and(|suffix| suffix == "yaml" || suffix == "yml" || suffix == "json")
+            let extension = path.extension().and_then(OsStr::to_str);
+            path.as_os_str() == "-" || matches!(extension, Some("yaml" | "yml" | "json"))
         })
     }
 }

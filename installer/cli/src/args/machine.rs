@@ -86,8 +86,8 @@ pub enum ImageTarget {
 pub enum Power {
     /// Power on a node's machine
     On {
-        #[command(flatten)]
-        target: PowerTarget,
+        /// Name of the node
+        node: String,
         #[command(flatten)]
         start: PowerStart,
         #[command(flatten)]
@@ -95,27 +95,20 @@ pub enum Power {
     },
     /// Shut down a node's machine; the next `apply` powers it on again
     Off {
-        #[command(flatten)]
-        target: PowerTarget,
+        /// Name of the node
+        node: String,
         #[command(flatten)]
         stop: PowerStop,
     },
     /// Shut down a node's machine and power it on again
     Cycle {
-        #[command(flatten)]
-        target: PowerTarget,
+        /// Name of the node
+        node: String,
         #[command(flatten)]
         stop: PowerStop,
         #[command(flatten)]
         start: PowerStart,
     },
-}
-
-/// The node of a power command.
-#[derive(Debug, Args)]
-pub struct PowerTarget {
-    /// Name of the node
-    pub node: String,
 }
 
 /// Options for powering a machine on.

@@ -13,16 +13,16 @@ use crate::terminal::Terminal;
 use crate::view::json::Document;
 
 pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
-    let (target, action, stop, start) = match args {
-        Power::On { target, start, dry_run } => {
+    let (node, action, stop, start) = match args {
+        Power::On { node, start, dry_run } => {
             let stop = PowerStop { approval: (*dry_run).into(), ..PowerStop::default() };
-            (target, PowerAction::On, stop, *start)
+            (node, PowerAction::On, stop, *start)
         }
-        Power::Off { target, stop } => (target, PowerAction::Off, *stop, PowerStart::default()),
-        Power::Cycle { target, stop, start } => (target, PowerAction::Cycle, *stop, *start),
+        Power::Off { node, stop } => (node, PowerAction::Off, *stop, PowerStart::default()),
+        Power::Cycle { node, stop, start } => (node, PowerAction::Cycle, *stop, *start),
     };
     let options = PowerOptions {
-        node: parse(&target.node)?,
+        node: parse(node)?,
         action,
         force: stop.force,
         boot_device: start.boot_device.map(|device| match device {

@@ -91,10 +91,8 @@ impl SimilarWaits {
 
 /// Writes a section with the wait groups, if there are any. A terminal shows at most `limit` of them.
 pub(crate) fn wait_section(text: &mut Text, title: &str, blocked: &[Blocked], limit: usize) {
-    if !blocked.is_empty() {
-        text.heading(title);
-        wait_lines(text, blocked, limit);
-    }
+    text.heading_if_any(title, blocked);
+    wait_lines(text, blocked, limit);
 }
 
 /// Writes one line per wait group. A terminal shows only the first `limit`, and a count of the other waits.
@@ -118,9 +116,7 @@ pub(crate) fn failure_section(
     limit: usize,
     hint: impl Fn(&PlanFailure) -> Option<String>,
 ) {
-    if !failures.is_empty() {
-        text.heading("Marked as failed");
-    }
+    text.heading_if_any("Marked as failed", failures);
     let limit = text.opts.limit(limit);
     for failure in failures.iter().take(limit) {
         // The cause may be anywhere in the output of a script, or in a provider's error.

@@ -25,10 +25,8 @@ const MAX_SHOWN: usize = 6;
 
 /// Writes how the desired configuration differs from the last applied one, and the disruption that applying it causes.
 pub(super) fn change_sections(text: &mut Text, plan: &PlanReport) {
-    if !plan.infrastructure.is_empty() {
-        text.heading("Changed values");
-        object_lines(text, &plan.infrastructure, 2);
-    }
+    text.heading_if_any("Changed values", &plan.infrastructure);
+    object_lines(text, &plan.infrastructure, 2);
     change_lines(text, &plan.changes, &plan.machines);
     disruption_lines(text, &plan.disruption);
     super::software::plan_lines(text, &plan.software, plan.data_loss.skips_backup);
@@ -181,18 +179,15 @@ pub fn upgrade_json(pin_changes: &PinChanges, plan: &PlanReport) -> Value {
 
 /// Writes one section for disruption warnings and one for violations. Empty sections are omitted.
 fn disruption_lines(text: &mut Text, report: &DisruptionReport) {
-    if !report.warnings.is_empty() {
-        text.heading("Will be interrupted, because there is no redundancy");
-        for warning in &report.warnings {
-            text.styled(Tone::Warn, 4, &format!("  ~ {}", clean(&warning.text)));
-        }
+    text.heading_if_any("Will be interrupted, because there is no redundancy", &report.warnings);
+    for warning in &report.warnings {
+        text.styled(Tone::Warn, 4, &format!("  ~ {}", clean(&warning.text)));
     }
-    if !report.violations.is_empty() {
-        text.heading("Refused by the disruption check");
-        for violation in &report.violations {
-            text.styled(Tone::Bad, 4, &format!("  ! {}", violation_sentence(violation)));
-            text.wrapped(8, &format!("      hint: {}", clean(&violation.hint)));
-        }
+
+    text.heading_if_any("Refused by the disruption check", &report.violations);
+    for violation in &report.violations {
+        text.styled(Tone::Bad, 4, &format!("  ! {}", violation_sentence(violation)));
+        text.wrapped(8, &format!("      hint: {}", clean(&violation.hint)));
     }
 }
 

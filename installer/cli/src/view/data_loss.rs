@@ -13,9 +13,7 @@ pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan, heading: &st
     let data = |planned: &ClaimPlan| Data::Claim(planned.claim.clone());
 
     let already_lost: Vec<_> = plan.claims.iter().filter(|planned| !plan.names(&data(planned))).collect();
-    if !already_lost.is_empty() {
-        text.heading("Lost volumes");
-    }
+    text.heading_if_any("Lost volumes", &already_lost);
     for planned in already_lost {
         let returns = planned.is_restored() && planned.unschedulable.is_none();
         let (tone, sign) = if returns { (Tone::Warn, '~') } else { (Tone::Bad, '!') };
@@ -24,9 +22,7 @@ pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan, heading: &st
         namesake_line(text, planned);
     }
 
-    if !plan.losses.is_empty() {
-        text.heading(&format!("{heading} (`--allow-data-loss` approves it)"));
-    }
+    text.heading_if_any(&format!("{heading} (`--allow-data-loss` approves it)"), &plan.losses);
     for loss in &plan.losses {
         text.styled(Tone::Bad, 4, &format!("  - {}", clean(&loss.to_string())));
         let Some(planned) = plan.claims.iter().find(|planned| data(planned) == loss.data) else { continue };

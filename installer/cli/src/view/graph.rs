@@ -9,6 +9,7 @@ use castrum_config::stack::Stack;
 use castrum_model::names::{GroupName, NodeName, ResourceKind, Role};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_state::text::clean;
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -155,11 +156,7 @@ impl Graph {
 
     /// Returns the vertex indexes of each layer.
     pub(super) fn layers(&self) -> BTreeMap<u32, Vec<usize>> {
-        let mut layers: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
-        for (at, vertex) in self.vertices.iter().enumerate() {
-            layers.entry(vertex.layer).or_default().push(at);
-        }
-        layers
+        (0..self.vertices.len()).into_group_map_by(|at| self.vertices[*at].layer).into_iter().collect()
     }
 }
 

@@ -1,11 +1,10 @@
 //! Log lines: the last ones of crashed units, as their nodes report them, and those that the masters collected.
 
-use std::collections::BTreeSet;
-
 use castrum_engine::ops::LogLine;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::plan::{Blocked, Condition};
 use castrum_state::text::{clean, clean_lines};
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -42,9 +41,7 @@ pub(crate) fn logs<'a>(
     cluster: &ClusterView<'a>,
     waits: impl IntoIterator<Item = &'a Blocked>,
 ) -> Vec<Log<'a>> {
-    let mut components = BTreeSet::new();
-    let all = waits.into_iter().filter_map(|blocked| log_of(cluster, blocked));
-    all.filter(|log| components.insert(log.component)).collect()
+    waits.into_iter().filter_map(|blocked| log_of(cluster, blocked)).unique_by(|log| log.component).collect()
 }
 
 /// Adds a section for each of the [`logs`].

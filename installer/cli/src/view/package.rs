@@ -41,9 +41,7 @@ pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
     }
 
     let values = details.values();
-    if !values.is_empty() {
-        text.heading("Values");
-    }
+    text.heading_if_any("Values", &values);
     for (path, value) in values {
         let origin = match value.default {
             _ if details.managed.contains(&path) => "set by Castrum".to_owned(),

@@ -123,9 +123,7 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
     let is_rolling = rounds_with_steps(forecast).count() > 1
         && platform.iter().any(|line| line.sign != '+' && line.subjects.len() > 1);
     for (heading, lines) in [("Infrastructure", infrastructure), ("Platform", platform)] {
-        if !lines.is_empty() {
-            text.heading(heading);
-        }
+        text.heading_if_any(heading, &lines);
         for line in lines {
             line.write(text);
         }
@@ -158,10 +156,7 @@ fn base_lines(text: &mut Text, base: &BaseRevision) {
 }
 
 fn unobserved_lines(text: &mut Text, observed: &Observed) {
-    if observed.unobserved.is_empty() {
-        return;
-    }
-    text.heading("Not observed, so left unchanged");
+    text.heading_if_any("Not observed, so left unchanged", &observed.unobserved);
     for unobserved in observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
         let scope =
             unobserved.kind.map_or_else(|| "all resources".to_owned(), |kind| format!("every {kind}"));

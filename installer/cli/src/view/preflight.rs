@@ -119,11 +119,8 @@ fn report<'a>(cluster: &ClusterView<'_>, node: &NodeSummary<'a>) -> Option<&'a P
 
 /// Writes a section with the clock skew errors and warnings, if any. A terminal shows at most `limit`.
 pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: usize) {
-    if clocks.is_empty() {
-        return;
-    }
     let limit = text.opts.limit(limit);
-    text.heading("Clocks");
+    text.heading_if_any("Clocks", clocks);
     for failure in clocks.iter().take(limit) {
         let prefix = failure.peer.as_ref().map_or_default(|node| format!("{node}: "));
         let tone = if failure.severity == Severity::Error { Tone::Bad } else { Tone::Warn };
@@ -156,9 +153,7 @@ pub(super) fn warnings<'a>(cluster: &ClusterView<'_>, all: &[NodeSummary<'a>]) -
 /// Writes a section with the kernel features that nodes run without, if any. Each warning appears once.
 pub(super) fn warning_section(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) {
     let warnings = warnings(cluster, all);
-    if !warnings.is_empty() {
-        text.heading("Warnings");
-    }
+    text.heading_if_any("Warnings", &warnings);
     for json::Warning { message, hint, nodes } in warnings {
         let message = format!("{message} (on {})", ranges(nodes, text.opts.limit(4)));
         message_with_hint(text, Tone::Warn, &message, hint);
@@ -201,12 +196,10 @@ pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
     let Preflight { cluster, sites, nodes: all, clocks, paths, bucket_error } = preflight;
     let mut text = Text::new(opts);
     text.line(&headline(preflight));
-    if !sites.is_empty() {
-        text.heading("Sites");
-        for failure in *sites {
-            let message = format!("site {}: {}", failure.site, failure.message);
-            message_with_hint(&mut text, Tone::Bad, &message, failure.hint.as_deref().unwrap_or_default());
-        }
+    text.heading_if_any("Sites", *sites);
+    for failure in *sites {
+        let message = format!("site {}: {}", failure.site, failure.message);
+        message_with_hint(&mut text, Tone::Bad, &message, failure.hint.as_deref().unwrap_or_default());
     }
     if let Some(error) = bucket_error {
         text.heading("Backups");

@@ -22,11 +22,9 @@ pub fn findings_text(findings: &[Finding], opts: &Opts) -> String {
         table.row([cell(finding.resource.to_string()), confidence, cell(&finding.evidence)]);
     }
     let mut text = Text { out: table.render(opts), opts: *opts };
-    let ambiguous = |finding: &&Finding| finding.confidence == Confidence::Ambiguous;
-    if findings.iter().any(|finding| ambiguous(&finding)) {
-        text.heading("Ambiguous");
-    }
-    for finding in findings.iter().filter(ambiguous) {
+    let ambiguous = findings.iter().filter(|finding| finding.confidence == Confidence::Ambiguous);
+    text.heading_if_any("Ambiguous", ambiguous.clone());
+    for finding in ambiguous {
         let hint = finding.hint.as_deref().unwrap_or_default();
         let line = format!("  ? {}: {}; {}", finding.resource, clean(&finding.evidence), clean(hint));
         text.styled(Tone::Bad, 4, &line);

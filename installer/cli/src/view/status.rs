@@ -68,13 +68,11 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
         backups::backup_section(&mut text, state);
     }
 
-    if !cluster.observed.unobserved.is_empty() {
-        text.heading("Not observed");
-        for unobserved in cluster.observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
-            let scope = unobserved.kind.map_or_default(|kind| format!(", every {kind}"));
-            let reason = castrum_state::text::clean(&unobserved.reason);
-            text.wrapped(4, &format!("  ? site {}{scope}: {reason}", unobserved.site));
-        }
+    text.heading_if_any("Not observed", &cluster.observed.unobserved);
+    for unobserved in cluster.observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
+        let scope = unobserved.kind.map_or_default(|kind| format!(", every {kind}"));
+        let reason = castrum_state::text::clean(&unobserved.reason);
+        text.wrapped(4, &format!("  ? site {}{scope}: {reason}", unobserved.site));
     }
 
     if opts.verbose || causes.is_empty() {
@@ -326,13 +324,6 @@ pub(super) fn wave(cluster: &ClusterView<'_>, name: &ComponentName) -> u32 {
     cluster.stack.waves.get(name).copied().unwrap_or(0)
 }
 
-/// Returns the name of a component's category.
-pub(super) fn category(cluster: &ClusterView<'_>, name: &ComponentName) -> String {
-    let category = cluster.stack.components.get(name).map(|component| component.category);
-    let written = category.and_then(|category| serde_json::to_value(category).ok());
-    written.as_ref().and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
 pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
     let all = nodes(cluster, now);
     let health = cluster.health(now);
@@ -407,7 +398,7 @@ pub(super) fn components_json<'a>(
 ) -> Vec<json::Component<'a>> {
     let fields = |name: &'a ComponentName| json::Component {
         name,
-        category: category(cluster, name),
+        category: cluster.stack.components[name].category.to_string(),
         wave: wave(cluster, name),
         version: version(name, cluster.stack, cluster.record),
         nodes: ComponentCounts::new(name, all),

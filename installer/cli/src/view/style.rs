@@ -240,6 +240,13 @@ impl Text {
         self.out.push_str(body);
     }
 
+    /// Starts the section for `items`, unless there are none.
+    pub(crate) fn heading_if_any(&mut self, title: &str, items: impl IntoIterator) {
+        if items.into_iter().next().is_some() {
+            self.heading(title);
+        }
+    }
+
     /// Starts a section with a bold heading.
     pub(crate) fn heading(&mut self, title: &str) {
         self.separate();

@@ -14,6 +14,7 @@ use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::Event;
 use castrum_planner::plan::StepId;
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -132,11 +133,7 @@ impl Timeline {
     }
 
     fn groups(&self) -> BTreeMap<&str, Vec<&Lane>> {
-        let mut groups: BTreeMap<&str, Vec<&Lane>> = BTreeMap::new();
-        for lane in self.nodes() {
-            groups.entry(natural(lane.name()).0).or_default().push(lane);
-        }
-        groups
+        self.nodes().map(|lane| (natural(lane.name()).0, lane)).into_group_map().into_iter().collect()
     }
 
     /// How the run ended.

@@ -64,9 +64,7 @@ pub fn move_text(planned: &PlannedMove) -> String {
 }
 
 pub(super) fn move_lines(text: &mut Text, moves: &[PlannedMove]) {
-    if !moves.is_empty() {
-        text.heading("Volumes");
-    }
+    text.heading_if_any("Volumes", moves);
     for planned in moves {
         text.wrapped(4, &format!("  ~ move {}", move_text(planned)));
     }
