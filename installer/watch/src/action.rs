@@ -31,18 +31,18 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Repair {
     /// Takes the planner's steps. With other `stopped` nodes, it is another repair, which earlier failures do not delay.
-    Platform {
-        stopped: Vec<NodeName>,
-    },
+    Platform { stopped: Vec<NodeName> },
+    /// Repairs the releases.
     Software,
+    /// Gives the node a new machine.
     Replace(NodeName),
     /// Gives the places of reclaimed nodes to their `successors` in other zones.
-    Relocate {
-        successors: BTreeMap<NodeName, NodeName>,
-    },
+    Relocate { successors: BTreeMap<NodeName, NodeName> },
     /// Restores the claims that a replacement has left without a volume.
     Restore,
+    /// Adds spare nodes for unschedulable pods.
     AddNodes(Vec<NodeName>),
+    /// Removes nodes that are no longer needed.
     RemoveNodes(Vec<NodeName>),
     /// Begins or continues the OS update of a batch.
     UpdateOs(Vec<NodeName>),

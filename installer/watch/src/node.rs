@@ -55,20 +55,14 @@ pub(crate) enum NodeState {
     /// The node agent reports, or the autoscaler is adding the node.
     Up,
     /// The node agent is silent, but the node may still serve. It is left alone.
-    Spared {
-        reason: String,
-    },
+    Spared { reason: String },
     /// The node has no machine. The planner creates one.
-    Missing {
-        obstacle: Option<String>,
-    },
+    Missing { obstacle: Option<String> },
     /// The node waits for a timer, for the start of its machine, or for a person.
-    Down {
-        obstacle: Option<String>,
-    },
-    RebootDue {
-        obstacle: Option<String>,
-    },
+    Down { obstacle: Option<String> },
+    /// The node has been down for long enough to be rebooted.
+    RebootDue { obstacle: Option<String> },
+    /// The node has stayed down since its reboot, and nothing forbids its replacement.
     ReplacementDue,
 }
 

@@ -102,7 +102,7 @@ impl Snapshot<'_> {
     }
 
     fn has_machine(self, name: &NodeName) -> bool {
-        self.observed.machine_paths().any(|path| path.name == name.as_str())
+        self.observed.machine_path(name).is_some()
     }
 }
 

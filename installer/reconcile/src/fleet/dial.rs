@@ -74,13 +74,7 @@ pub(super) struct FallbackDialer {
 impl FallbackDialer {
     pub(super) fn new(shared: Arc<FleetShared>, endpoint: NodeEndpoint) -> Self {
         let agent = AgentDialer::new(&shared, &endpoint);
-        Self {
-            shared,
-            endpoint,
-            agent,
-            prefers_tunnel: AtomicBool::new(false),
-            has_warned: AtomicBool::new(false),
-        }
+        Self { shared, endpoint, agent, prefers_tunnel: false.into(), has_warned: false.into() }
     }
 
     /// Warns once if the SSH server prohibits the tunnel, because the caller retries silently.

@@ -134,28 +134,26 @@ impl<'a> EnrollSession<'a> {
             if endpoint.existing.is_none() {
                 let message =
                     format!("{node} has lost its join token, and no certificate has been issued to it");
-                return Err(Failure::denied(message).with_hint(
-                    "delete the machine at its provider; the next `castrum apply` re-creates it",
-                ));
+                let hint = "delete the machine at its provider; the next `castrum apply` re-creates it";
+                return Err(Failure::denied(message).with_hint(hint));
             }
             // The offer revokes the key with which the host may have joined before.
             self.run(&format!("rm -f {PKI_DIR}/node.key {PKI_DIR}/node.csr"), "").await?;
-            let offered = trust.offer(std::slice::from_ref(node)).map_err(|error| denied(&error))?;
+            let offered = trust.offer(std::slice::from_ref(node)).map_err(denied)?;
             if let Some((token, _)) = offered.get(node) {
                 self.write_file(TOKEN_FILE, 600, token.expose().as_str()).await?;
             }
         }
 
-        let record = trust.enrollment(node).map_err(|error| denied(&error))?;
+        let record = trust.enrollment(node).map_err(denied)?;
         let record = record.ok_or_else(|| {
             Failure::denied(format!("the keyring has no entry for {node}"))
                 .with_hint("if it joined with a keyring that was lost, run `castrum state recover`")
         })?;
         if installed.certificate.is_some() && record.is_revoked() {
-            return Err(Failure::denied(format!(
-                "{node} was removed from the cluster, and its key is revoked"
-            ))
-            .with_hint(format!("run `castrum node replace {node}` to wipe the host and add it again")));
+            let message = format!("{node} was removed from the cluster, and its key is revoked");
+            let hint = format!("run `castrum node replace {node}` to wipe the host and add it again");
+            return Err(Failure::denied(message).with_hint(hint));
         }
 
         self.write_file(BOOT_FILE, 600, &self.boot_config(&record)).await?;
@@ -194,8 +192,8 @@ impl<'a> EnrollSession<'a> {
             let message = format!("the machine for {node} identifies itself as {}", request.statement.node);
             return Err(Failure::not_owned(message));
         }
-        let admitted = self.shared.options.trust.admit(&request, endpoint.role, address);
-        let certificate = admitted.map_err(|error| denied(&error))?;
+        let certificate =
+            self.shared.options.trust.admit(&request, endpoint.role, address).map_err(denied)?;
         self.run(&format!("{AGENT_FILE} {extra_args}join accept"), certificate).await?;
         let _ = self.shared.updates_sender.send(FleetEvent::Admitted(node.clone()));
         Ok(())
@@ -205,11 +203,8 @@ impl<'a> EnrollSession<'a> {
     /// expired certificate cannot reach the masters, so it cannot get the new one from a manifest.
     async fn renew(&self, installed: &InstalledFiles) -> Result<(), Failure> {
         let node = &self.enrollment.endpoint.peer.name;
-        let Some(newest) =
-            self.shared.options.trust.renewed_certificate(node).map_err(|error| denied(&error))?
-        else {
-            return Ok(());
-        };
+        let renewed = self.shared.options.trust.renewed_certificate(node).map_err(denied)?;
+        let Some(newest) = renewed else { return Ok(()) };
         if installed.certificate.as_deref() == Some(Digest::of(newest.as_bytes()).as_str()) {
             return Ok(());
         }

@@ -95,7 +95,7 @@ async fn read_identity(
     path: &ResourcePath,
     endpoint: &NodeEndpoint,
 ) -> Result<(Session, Zeroizing<String>), SshError> {
-    let session = open(options, path, endpoint).await?;
+    let session = options.open(path, endpoint).await?;
     let script = format!(
         "for file in {BOOT_FILE} {STATE_DIR}/state.json /run/castrum/status.json {STATE_COPY_FILE} \
          {ACTIVE_DIR}/*/{SECRETS_DIR}/../{SEEDS_FILE}; do cat $file 2>/dev/null; echo; done"
@@ -106,51 +106,57 @@ async fn read_identity(
     Ok((session, text))
 }
 
-/// Connects directly, or else through a master whose host key is verified.
-async fn open(
-    options: &IdentifyOptions<'_>,
-    path: &ResourcePath,
-    endpoint: &NodeEndpoint,
-) -> Result<Session, SshError> {
-    let direct = route(options, path, endpoint)?;
-    let opened = options.ssh.pool.session(&direct, CONNECT_TIMEOUT).await;
-    if !may_need_jump(endpoint) || !opened.as_ref().is_err_and(is_out_of_reach) {
-        return opened;
-    }
-
-    for (path, master) in options.masters {
-        let jump = route(options, path, master)?;
-        // An error about the master's host key must not be taken for one about this machine's.
-        if options.ssh.pool.session(&jump, CONNECT_TIMEOUT).await.is_ok() {
-            return options.ssh.pool.session(&jump.then(direct), CONNECT_TIMEOUT).await;
+impl IdentifyOptions<'_> {
+    /// Connects directly, or else through a master whose host key is verified.
+    async fn open(&self, path: &ResourcePath, endpoint: &NodeEndpoint) -> Result<Session, SshError> {
+        let direct = self.route(path, endpoint)?;
+        let opened = self.ssh.pool.session(&direct, CONNECT_TIMEOUT).await;
+        if !may_need_jump(endpoint) || !opened.as_ref().is_err_and(is_out_of_reach) {
+            return opened;
         }
-    }
-    opened
-}
 
-fn route(
-    options: &IdentifyOptions<'_>,
-    path: &ResourcePath,
-    endpoint: &NodeEndpoint,
-) -> Result<Route, SshError> {
-    let bastion = options.bastions.get(&endpoint.site);
-    if let Some(machine) = &endpoint.existing {
-        return Ok(options.ssh.route(machine)?.behind(bastion));
+        for (path, master) in self.masters {
+            let jump = self.route(path, master)?;
+            // An error about the master's host key must not be taken for one about this machine's.
+            if self.ssh.pool.session(&jump, CONNECT_TIMEOUT).await.is_ok() {
+                return self.ssh.pool.session(&jump.then(direct), CONNECT_TIMEOUT).await;
+            }
+        }
+        opened
     }
-    let keyring = options.trust.and_then(|trust| trust.keyring().ok());
-    let login_keys = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
-    let auth = login_keys.into_iter().fold(options.ssh.auth.clone(), Auth::with_key);
-    let joined = keyring.as_ref().and_then(|keyring| keyring.enrolled_key(&endpoint.peer.name));
-    let mut host_keys = joined.map_or_default(|key| key.host_keys.clone());
-    host_keys.extend(options.accepted.get(path).cloned());
-    let route = options.ssh.config.route(&RouteRequest {
-        name: endpoint.address.to_string(),
-        port: None,
-        user: Some(LOGIN_USER.to_owned()),
-        auth,
-        policy: pinned_to(&host_keys),
-    })?;
-    Ok(route.behind(bastion))
+
+    fn route(&self, path: &ResourcePath, endpoint: &NodeEndpoint) -> Result<Route, SshError> {
+        let bastion = self.bastions.get(&endpoint.site);
+        if let Some(machine) = &endpoint.existing {
+            return Ok(self.ssh.route(machine)?.behind(bastion));
+        }
+        let keyring = self.trust.and_then(|trust| trust.keyring().ok());
+        let login_keys = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
+        let auth = login_keys.into_iter().fold(self.ssh.auth.clone(), Auth::with_key);
+        let joined = keyring.as_ref().and_then(|keyring| keyring.enrolled_key(&endpoint.peer.name));
+        let mut host_keys = joined.map_or_default(|key| key.host_keys.clone());
+        host_keys.extend(self.accepted.get(path).cloned());
+        let route = self.ssh.config.route(&RouteRequest {
+            name: endpoint.address.to_string(),
+            port: None,
+            user: Some(LOGIN_USER.to_owned()),
+            auth,
+            policy: pinned_to(&host_keys),
+        })?;
+        Ok(route.behind(bastion))
+    }
+
+    /// Whether a manifest belongs to the node that reported it, and is signed by a key from the node's boot
+    /// config or from our keyring.
+    fn is_authentic(&self, signed: &SignedManifest, boot: &BootConfig, endpoint: &NodeEndpoint) -> bool {
+        let Ok(header) = signed.header() else { return false };
+        let own_keys = self.trust.map_or_default(Trust::verify_keys);
+        let node_keys = boot.verify_keys.iter().chain([&boot.verify_key]);
+        is_signed(signed, own_keys.iter().chain(node_keys))
+            && header.cluster == *self.cluster
+            && header.node == endpoint.peer.name
+            && header.role == endpoint.role
+    }
 }
 
 impl IdentifyResults {
@@ -170,15 +176,14 @@ impl IdentifyResults {
         let boot: BootConfig = match serde_json::from_str(boot) {
             Ok(boot) => boot,
             Err(error) => {
-                return ProbeResult::Unreachable(format!(
-                    "failed to parse the machine's boot config: {error}"
-                ));
+                let reason = format!("failed to parse the machine's boot config: {error}");
+                return ProbeResult::Unreachable(reason);
             }
         };
 
         let stored =
             serde_json::from_str::<StoredNodeState>(node_state).ok().and_then(|state| state.manifest);
-        let manifest = stored.filter(|stored| is_authentic_manifest(stored, &boot, endpoint, options));
+        let manifest = stored.filter(|stored| options.is_authentic(stored, &boot, endpoint));
         let identity = ReportedIdentity {
             cluster: boot.cluster.clone(),
             node: boot.node.clone(),
@@ -207,23 +212,6 @@ impl IdentifyResults {
 #[derive(serde::Deserialize)]
 struct StoredNodeState {
     manifest: Option<SignedManifest>,
-}
-
-/// Whether a manifest belongs to the node that reported it, and is signed by a key from the node's boot
-/// config or from our keyring.
-fn is_authentic_manifest(
-    signed: &SignedManifest,
-    boot: &BootConfig,
-    endpoint: &NodeEndpoint,
-    options: &IdentifyOptions<'_>,
-) -> bool {
-    let Ok(header) = signed.header() else { return false };
-    let own_keys = options.trust.map_or_default(Trust::verify_keys);
-    let node_keys = boot.verify_keys.iter().chain([&boot.verify_key]);
-    is_signed(signed, own_keys.iter().chain(node_keys))
-        && header.cluster == *options.cluster
-        && header.node == endpoint.peer.name
-        && header.role == endpoint.role
 }
 
 fn unhealthy_components(status: &NodeStatus) -> BTreeSet<ComponentName> {

@@ -49,13 +49,8 @@ impl FleetShared {
         if let Some(machine) = &endpoint.existing {
             let route = self.options.ssh.route(machine).map_err(|error| classify(&error, false))?;
             let route = route.behind(self.options.bastions.get(&endpoint.site));
-            return self
-                .options
-                .ssh
-                .pool
-                .session(&route, CONNECT_TIMEOUT)
-                .await
-                .map_err(|error| classify(&error, false));
+            let opened = self.options.ssh.pool.session(&route, CONNECT_TIMEOUT).await;
+            return opened.map_err(|error| classify(&error, false));
         }
         let host_key_policy = self.host_key_policy(&endpoint.peer.name);
         let joined = matches!(host_key_policy, Ok(HostKeyPolicy::Pinned(_)));
@@ -125,8 +120,8 @@ impl FleetShared {
     }
 
     fn hop(&self, address: IpAddr, policy: HostKeyPolicy) -> Result<Hop, Failure> {
-        let keyring = self.options.trust.keyring().map_err(|error| denied(&error))?;
-        let keys = keyring.ssh_keys().map_err(|error| denied(&error))?;
+        let keyring = self.options.trust.keyring().map_err(denied)?;
+        let keys = keyring.ssh_keys().map_err(denied)?;
         let auth = keys.into_iter().fold(Auth::default(), Auth::with_key);
         let target = Target { address: address.to_string(), port: 22, user: LOGIN_USER.to_owned() };
         Ok(Hop { target, auth, policy })
@@ -135,12 +130,12 @@ impl FleetShared {
     /// Returns the host keys pinned when the node joined. Before that, accepts keys that the node
     /// authenticates with its join token.
     fn host_key_policy(&self, node: &NodeName) -> Result<HostKeyPolicy, Failure> {
-        let record = self.options.trust.enrollment(node).map_err(|error| denied(&error))?;
+        let record = self.options.trust.enrollment(node).map_err(denied)?;
         let pinned = record.and_then(|record| record.key).map_or_default(|key| key.host_keys);
         if let Some(pinned) = pinned_to(&pinned) {
             return Ok(pinned);
         }
-        let token = self.options.trust.token(node).map_err(|error| denied(&error))?;
+        let token = self.options.trust.token(node).map_err(denied)?;
         Ok(HostKeyPolicy::Proven(Arc::new(TokenHostKeyVerifier(token))))
     }
 

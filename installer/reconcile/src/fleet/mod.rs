@@ -146,7 +146,7 @@ impl Fleet for RealFleet {
     }
 
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure> {
-        let signed = self.shared.options.trust.sign(manifests).map_err(|error| denied(&error))?;
+        let signed = self.shared.options.trust.sign(manifests).map_err(denied)?;
         connection::publish(&self.shared, self.reachable_masters(), &signed).await
     }
 

@@ -37,9 +37,8 @@ pub(super) async fn readmit(shared: &FleetShared, enrollment: &Enrollment) -> Re
 
 /// Writes the token and boot config for the new identity to a staging root directory.
 async fn stage(node: &EnrollSession<'_>, incarnation: u64) -> Result<(), Failure> {
-    let offered =
-        node.shared.options.trust.offer_for_recovery(&node.enrollment.endpoint.peer.name, incarnation);
-    let (token, record) = offered.map_err(|error| denied(&error))?;
+    let name = &node.enrollment.endpoint.peer.name;
+    let (token, record) = node.shared.options.trust.offer_for_recovery(name, incarnation).map_err(denied)?;
     let boot_config = node.boot_config(&record);
     // The join request includes the machine's host keys, which the agent finds through this symlink.
     node.run(&format!("mkdir -p {REENROLL_DIR} && ln -sfn /etc {REENROLL_DIR}/etc"), "").await?;
@@ -64,9 +63,7 @@ fn resign_manifests(
     recovered: &RecoveredNode,
     all: &BTreeMap<NodeName, RecoveredNode>,
 ) -> Result<ResignedManifests, Failure> {
-    let sign = |manifests: Vec<SignedManifest>| {
-        node.shared.options.trust.re_sign(&manifests).map_err(|error| denied(&error))
-    };
+    let sign = |manifests: Vec<SignedManifest>| node.shared.options.trust.re_sign(&manifests).map_err(denied);
     let relayed = match node.enrollment.endpoint.role {
         Role::Master => all.values().filter_map(|recovered| recovered.manifest.clone()).collect(),
         Role::Agent | Role::PublicAgent => Vec::new(),

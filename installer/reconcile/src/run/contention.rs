@@ -31,11 +31,11 @@ impl Run<'_> {
         let is_foreign = |update: &&FleetEvent| {
             let FleetEvent::Published(node, published) = update else { return false };
             let known = observed.nodes.get(node).and_then(|observed_node| observed_node.published.as_ref());
-            known.is_some_and(|known| {
+            let is_replaced = known.is_some_and(|known| {
                 known.generation < published.generation && known.content != published.content
-            }) && !self
-                .running
-                .contains(&StepId::Publish { node: node.clone(), generation: published.generation })
+            });
+            let own_step = || StepId::Publish { node: node.clone(), generation: published.generation };
+            is_replaced && !self.running.contains(&own_step())
         };
         self.contention.foreign_manifests += updates.iter().filter(is_foreign).count();
     }

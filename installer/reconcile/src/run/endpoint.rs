@@ -2,7 +2,7 @@
 
 use castrum_model::manifest::Peer;
 use castrum_model::names::{NodeName, Role};
-use castrum_model::resource::{ExistingMachine, ListedHost, ResourceSpec};
+use castrum_model::resource::{ExistingMachine, ListedHost};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::observed::Observed;
 use castrum_provider::{NodeEndpoint, ObservedResource};
@@ -14,9 +14,9 @@ pub fn reach(
     desired: &Desired,
     observed: &Observed,
 ) -> Option<NodeEndpoint> {
-    let existing = match desired.resources.get(&node.machine) {
+    let existing = match desired.machine_spec(node) {
         // The spec of a node that is about to move describes its next machine.
-        Some(ResourceSpec::Machine(spec)) if node.machine.site == node.next_site => spec.existing.clone(),
+        Some(spec) if node.machine.site == node.next_site => spec.existing.clone(),
         _ => desired.undeclared_hosts.get(&node.machine).and_then(ListedHost::ssh).cloned(),
     };
     let mut endpoint = machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)?;

@@ -33,15 +33,7 @@ impl Engine {
         let clock = sites.clock();
         let events = Events::new("observe", Arc::clone(&clock), listener.into_iter().collect());
         let (_, cancel) = Cancel::new();
-        Self {
-            sites,
-            fleet,
-            clock,
-            project: Arc::new(Noop),
-            events,
-            cancel,
-            evacuations: None,
-            deletions: None,
-        }
+        let project = Arc::new(Noop);
+        Self { sites, fleet, clock, project, events, cancel, evacuations: None, deletions: None }
     }
 }

@@ -179,7 +179,7 @@ pub(super) fn jobs<'e>(
                 let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
                 let hook = removal_hook(&node, desired, observed, engine.clock.now());
-                let machine = observed.machine_paths().find(|path| path.name == node.as_str()).cloned();
+                let machine = observed.machine_path(&node).cloned();
                 let work = async move {
                     if stage == DecommissionStep::Cordon {
                         if let Some((endpoint, run)) = &hook {

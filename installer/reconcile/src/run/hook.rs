@@ -23,7 +23,7 @@ pub(super) fn removal_hook(
     let (change, endpoint) = if let Some(declared) = desired.nodes.get(node) {
         ("replace", reach(node, declared, desired, observed)?)
     } else {
-        let path = observed.machine_paths().find(|path| path.name == node.as_str())?;
+        let path = observed.machine_path(node)?;
         let existing = desired.undeclared_hosts.get(path).and_then(ListedHost::ssh).cloned();
         // The role only decides whether SSH may fall back to a master as the jump host.
         ("remove", machine_endpoint(node, Role::Agent, &observed.resources[path], existing)?)

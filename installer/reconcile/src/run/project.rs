@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_config::user_data::{BootDisk, disks};
+use castrum_config::user_data::disks;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Digest, NodeName, Role};
-use castrum_model::resource::{ObservedResource, ResourceSpec};
+use castrum_model::resource::ObservedResource;
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Step};
@@ -55,7 +55,7 @@ impl ProjectPort for TrustedProject {
             }
 
             let is_missing = *create || is_lost(observed.resources.get(path));
-            if is_missing || self.trust.has_unused_token(&node).map_err(|error| denied(&error))? {
+            if is_missing || self.trust.has_unused_token(&node).map_err(denied)? {
                 creates.insert(node, *joins);
             }
         }
@@ -64,19 +64,21 @@ impl ProjectPort for TrustedProject {
         }
 
         let names: Vec<NodeName> = creates.keys().cloned().collect();
-        let offered = self.trust.offer(&names).map_err(|error| denied(&error))?;
+        let offered = self.trust.offer(&names).map_err(denied)?;
 
         let of_masters = agent(desired, observed);
         let user_data = offered.iter().map(|(node, (token, enrollment))| {
-            let DesiredNode { role, architecture, .. } = desired.nodes[node];
+            let declared = &desired.nodes[node];
+            let DesiredNode { role, architecture, .. } = *declared;
             let agent =
                 if architecture == desired.architecture { of_masters } else { &desired.agent(node).digest };
             let config = creates[node].then(|| {
-                let masters = master_peers(desired, observed, &desired.nodes[node].next_site);
+                let masters = master_peers(desired, observed, &declared.next_site);
                 self.trust.boot_config(&desired.cluster, node, role, enrollment, masters, agent)
             });
-            let disks = disks_of(node, desired, observed);
-            let extra = desired.cloud_init.get(&desired.nodes[node].group);
+            let spec = desired.machine_spec(declared);
+            let disks = spec.map_or_default(|spec| disks(&declared.machine, spec, &observed.resources));
+            let extra = desired.cloud_init.get(&declared.group);
             (node.clone(), self.trust.user_data(node, disks, token, config.as_ref(), extra))
         });
         Ok(user_data.collect())
@@ -88,27 +90,19 @@ impl ProjectPort for TrustedProject {
             record.state.clone()
         });
         copy_state_to_masters(&self.project, &*self.fleet).await;
-        stored.map_err(|error| denied(&error))
+        stored.map_err(denied)
     }
 
     async fn renew(&self, node: &NodeName, role: Role, address: IpAddr) -> Result<NodeCertificate, Failure> {
-        self.trust.renew(node, role, address).map_err(|error| denied(&error))
+        self.trust.renew(node, role, address).map_err(denied)
     }
 
     async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure> {
-        self.trust.advance_rotation(from, nodes).map_err(|error| denied(&error))
+        self.trust.advance_rotation(from, nodes).map_err(denied)
     }
 
     async fn revoke(&self, nodes: &BTreeSet<NodeName>) -> Result<(), Failure> {
-        self.trust.revoke(nodes).map_err(|error| denied(&error))
-    }
-}
-
-fn disks_of(node: &NodeName, desired: &Desired, observed: &Observed) -> Vec<BootDisk> {
-    let machine = &desired.nodes[node].machine;
-    match desired.resources.get(machine) {
-        Some(ResourceSpec::Machine(spec)) => disks(machine, spec, &observed.resources),
-        _ => Vec::new(),
+        self.trust.revoke(nodes).map_err(denied)
     }
 }
 

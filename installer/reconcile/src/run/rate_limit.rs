@@ -47,7 +47,7 @@ struct Lane {
     state: Mutex<LaneState>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct LaneState {
     /// The milliseconds between two calls. 0 means that no limit is known.
     spacing: u64,
@@ -142,15 +142,7 @@ impl Lane {
 
 impl LaneState {
     fn new(now: Timestamp) -> Self {
-        Self {
-            spacing: 0,
-            next: now,
-            burst_size: BURST,
-            burst_left: BURST,
-            epoch: 0,
-            accepted: 0,
-            sent_at: Timestamp(0),
-        }
+        Self { next: now, burst_size: BURST, burst_left: BURST, ..Self::default() }
     }
 
     /// Returns a permit, or the time at which to try again.

@@ -112,13 +112,8 @@ pub(crate) fn eviction_obstacle(pod: &Pod, budgets: &[PodDisruptionBudget]) -> O
 
     let listed = annotation(&pod.metadata, "safe-to-evict-local-volumes").unwrap_or_default();
     let is_listed = |volume: &Volume| listed.split(',').any(|name| name.trim() == volume.name);
-    let volume = pod
-        .spec
-        .as_ref()?
-        .volumes
-        .iter()
-        .flatten()
-        .find(|volume| is_on_disk(volume) && !is_listed(volume))?;
+    let mut volumes = pod.spec.as_ref()?.volumes.iter().flatten();
+    let volume = volumes.find(|volume| is_on_disk(volume) && !is_listed(volume))?;
     Some(format!(
         "would lose its volume {}, which `{ANNOTATION_PREFIX}safe-to-evict-local-volumes` does not list",
         volume.name

@@ -35,7 +35,8 @@ pub(crate) fn find_unneeded_nodes<'a>(
     awaited: &BTreeSet<usize>,
     decision: &mut Decision<'a>,
 ) {
-    let mut candidates = underused_nodes(simulation, objects, groups);
+    let ready = ready_nodes(simulation, objects, groups);
+    let mut candidates: Vec<_> = ready.iter().filter(|node| node.used_percent < UNDERUSED_PERCENT).collect();
     for candidate in candidates.extract_if(.., |candidate| awaited.contains(&candidate.host)) {
         decision.kept.push((candidate.node, "a pending pod should fit on it".to_owned()));
     }
@@ -48,14 +49,10 @@ pub(crate) fn find_unneeded_nodes<'a>(
         candidates.iter().map(|candidate| obstacle(simulation, objects, candidate)).collect();
 
     // Nodes that boot or are down do not count toward the minimum.
-    let ready = |group: &Group| {
-        let hosts =
-            objects.nodes.iter().zip(&simulation.hosts).filter(|(_, host)| host.state == HostState::Ready);
-        hosts
-            .filter(|(node, _)| label(node, NODE_LABEL).is_some_and(|name| group.members.contains_key(name)))
-            .count()
-    };
-    let mut sizes: BTreeMap<_, _> = groups.iter().map(|group| (&group.name, ready(group))).collect();
+    let mut sizes: BTreeMap<_, usize> = BTreeMap::new();
+    for candidate in &ready {
+        *sizes.entry(&candidate.group.name).or_default() += 1;
+    }
 
     let mut trials = 0;
     for (candidate, obstacle) in candidates.iter().zip(obstacles) {
@@ -64,13 +61,12 @@ pub(crate) fn find_unneeded_nodes<'a>(
             continue;
         }
 
-        let outcome = obstacle.map_or_else(
-            || {
-                trials += 1;
-                try_removal(simulation, candidate)
-            },
-            Err,
-        );
+        let outcome = if let Some(reason) = obstacle {
+            Err(reason)
+        } else {
+            trials += 1;
+            try_removal(simulation, candidate)
+        };
         match outcome {
             Ok(()) => {
                 *size -= 1;
@@ -81,17 +77,14 @@ pub(crate) fn find_unneeded_nodes<'a>(
     }
 }
 
-/// The simulation's first hosts are the real Nodes, in the same order.
-fn underused_nodes<'a>(
+/// The members of the `groups` that accept pods. The simulation's first hosts are the real Nodes, in the same order.
+fn ready_nodes<'a>(
     simulation: &Simulation<'_>,
     objects: &'a Objects,
     groups: &'a [Group],
 ) -> Vec<Candidate<'a>> {
-    let ready = objects
-        .nodes
-        .iter()
-        .enumerate()
-        .filter(|(host, _)| simulation.hosts[*host].state == HostState::Ready);
+    let nodes = objects.nodes.iter().enumerate();
+    let ready = nodes.filter(|(host, _)| simulation.hosts[*host].state == HostState::Ready);
     let candidates = ready.filter_map(|(host, node)| {
         let own_name = label(node, NODE_LABEL)?;
         let (group, (name, member)) =
@@ -103,14 +96,7 @@ fn underused_nodes<'a>(
         let percent = |used: u64, all: u64| used.saturating_mul(100) / all.max(1);
         let used_percent =
             percent(used.cpu_millis, all.cpu_millis).max(percent(used.memory_bytes, all.memory_bytes));
-        (used_percent < UNDERUSED_PERCENT).then_some(Candidate {
-            name,
-            member,
-            group,
-            node,
-            host,
-            used_percent,
-        })
+        Some(Candidate { name, member, group, node, host, used_percent })
     });
     candidates.collect()
 }

@@ -39,9 +39,8 @@ pub(crate) fn place_pending_pods<'a: 's, 's>(
     // Another scheduler need not mark the pods that it cannot place.
     for pod in objects.pods.iter().filter(|pod| node_name(pod).is_none() && !is_unschedulable(pod)) {
         if let Some(scheduler) = other_scheduler(pod) {
-            decision
-                .unhelped
-                .push((pod, format!("the autoscaler cannot evaluate the scheduler {scheduler}")));
+            let reason = format!("the autoscaler cannot evaluate the scheduler {scheduler}");
+            decision.unhelped.push((pod, reason));
         }
     }
 
@@ -143,7 +142,7 @@ fn refusals<'s>(
         let mut own = pools.iter().filter(|pool| pool.group.name == *name);
         let misfit = own.find_map(|pool| simulation.misfit_on_spare(needs, pool.first_host?));
         let zones = group.paused_zones.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        match misfit.map(|misfit| misfit.describe()) {
+        match misfit {
             Some(misfit) if zones.is_empty() => format!("a new node of {name} {misfit}"),
             Some(misfit) => {
                 format!("{name} is paused in {zones} after a failure, and elsewhere a new node {misfit}")

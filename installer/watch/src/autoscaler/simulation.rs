@@ -50,45 +50,35 @@ pub(crate) struct Needs<'a> {
     volumes: Vec<&'a NodeSelector>,
 }
 
-/// Why a pod does not fit on a node.
+/// Why a pod does not fit on a node. Displayed as the predicate of a sentence about the node.
+#[derive(strum::Display)]
 pub(crate) enum Misfit<'a> {
+    #[strum(to_string = "has too little {0}")]
     Short(&'static str),
+    #[strum(to_string = "cannot mount one of its volumes")]
     Volume,
+    #[strum(to_string = "{0}")]
     Filter(Objection<'a>),
-}
-
-impl Misfit<'_> {
-    /// The predicate of a sentence about the node.
-    pub fn describe(&self) -> String {
-        match self {
-            Self::Short(resource) => format!("has too little {resource}"),
-            Self::Volume => "cannot mount one of its volumes".to_owned(),
-            Self::Filter(objection) => objection.to_string(),
-        }
-    }
 }
 
 impl<'a> Simulation<'a> {
     pub fn new(objects: &'a Objects, groups: &'a [Group], daemon_pods: &'a [Pod]) -> Self {
-        let claims = objects
-            .claims
-            .iter()
-            .map(|claim| ((namespace(&claim.metadata), name(&claim.metadata).to_owned()), claim));
+        let key =
+            |claim: &'a PersistentVolumeClaim| (namespace(&claim.metadata), name(&claim.metadata).to_owned());
         let mut simulation = Self {
             cluster: Cluster::new(&objects.namespaces),
             hosts: Vec::new(),
             daemon_pods,
-            claims: claims.collect(),
+            claims: objects.claims.iter().map(|claim| (key(claim), claim)).collect(),
             volumes: objects.volumes.iter().map(|volume| (name(&volume.metadata), volume)).collect(),
             storage_classes: &objects.storage_classes,
         };
 
         let mut booting = BTreeMap::new();
         for group in groups {
-            let members = group.members.iter();
-            booting.extend(
-                members.filter_map(|(name, member)| Some((name.as_str(), (member.booting.as_ref()?, group)))),
-            );
+            for (name, member) in &group.members {
+                booting.extend(member.booting.as_ref().map(|node| (name.as_str(), (node, group))));
+            }
         }
 
         let mut hosts = BTreeMap::new();

@@ -42,8 +42,8 @@ fn trim_spec(spec: &mut PodSpec) {
             || volume.empty_dir.is_some()
             || volume.host_path.is_some()
     };
-    spec.volumes = spec
-        .volumes
-        .take()
-        .map(|volumes| volumes.iter().filter(|volume| is_storage(volume)).cloned().collect());
+    if let Some(volumes) = &mut spec.volumes {
+        volumes.retain(is_storage);
+        volumes.shrink_to_fit();
+    }
 }
