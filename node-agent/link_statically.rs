@@ -14,6 +14,10 @@ use std::{env, fs};
 const GLIBC_LIBRARIES: [&str; 6] = ["c", "dl", "m", "pthread", "rt", "util"];
 /// The static replacement of `libgcc_s`. It and glibc need each other, so each archive is in a group with it.
 const COMPILER_RUNTIME: &str = "-l:libgcc_eh.a -l:libgcc.a";
+/// A linker script that drops the unwind tables, an eighth of the node agent's file. `-C force-unwind-tables=no` has no effect
+/// in its profile.
+const DISCARD_UNWIND_TABLES: &str =
+    "SECTIONS { /DISCARD/ : { *(.eh_frame) *(.eh_frame_hdr) } } INSERT AFTER .text;\n";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=Cargo.toml");
@@ -50,6 +54,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         for option in kind {
             println!("cargo::rustc-link-arg-bin={program}={option}");
         }
+    }
+
+    // Only the profile `agent` has this level. It aborts on a panic and has no symbols, so nothing needs to unwind the stack.
+    // Without PIE, the C start files refer to the tables.
+    if package == "castrum-agent" && env::var("OPT_LEVEL")? == "z" && is_x86_64 {
+        let script = dir.join("discard-unwind-tables.ld");
+        fs::write(&script, DISCARD_UNWIND_TABLES)?;
+        println!("cargo::rustc-link-arg-bin={package}=-T{}", script.display());
     }
     Ok(())
 }

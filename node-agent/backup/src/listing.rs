@@ -94,7 +94,7 @@ pub(crate) fn resets<'a>(backups: &[&'a Backup]) -> Vec<[&'a Backup; 2]> {
         let revisions = revision(pair[0]).zip(revision(pair[1]));
         revisions.is_some_and(|(before, after)| before.saturating_sub(after) > MAX_REVISION_LAG)
     };
-    backups.windows(2).map(|pair| [pair[0], pair[1]]).filter(has_fallen).collect()
+    backups.array_windows().copied().filter(has_fallen).collect()
 }
 
 /// The revision that a component has reported for its snapshot.

@@ -210,8 +210,7 @@ impl Bake {
             return if end <= now { BakeOutcome::Passed } else { BakeOutcome::Pending(end) };
         };
 
-        if self.healthy_since.is_some() {
-            self.healthy_since = None;
+        if self.healthy_since.take().is_some() {
             self.relapsed = Some(now);
         }
         let broken =
@@ -282,10 +281,8 @@ fn is_broken(
 /// its old process no longer runs.
 fn is_irreversible(before: &Manifest, next: &Manifest, facts: &NodeFacts) -> bool {
     next.bake.iter().flat_map(|policy| &policy.irreversible).any(|name| {
-        let Some((before, next)) = before.component(name).zip(next.component(name)) else {
-            return false;
-        };
-        before.bundle != next.bundle && !facts.is_running_current(before)
+        let versions = before.component(name).zip(next.component(name));
+        versions.is_some_and(|(old, new)| old.bundle != new.bundle && !facts.is_running_current(old))
     })
 }
 

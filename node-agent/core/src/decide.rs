@@ -356,17 +356,14 @@ impl Decider<'_> {
     }
 
     fn start(&mut self, component: &ComponentManifest, state: &ComponentFacts, action: Action) {
-        let is_satisfied = |other: &ComponentManifest| self.is_healthy(other);
-        if let Some(note) = self.unmet_dependency(component, is_satisfied) {
-            return self.set_phase(&component.name, Phase::Waiting, Some(note));
+        let name = &component.name;
+        if let Some(note) = self.unmet_dependency(component, |other| self.is_healthy(other)) {
+            return self.set_phase(name, Phase::Waiting, Some(note));
         }
         if !self.is_live_config_written(component) {
-            return self.set_phase(
-                &component.name,
-                Phase::Waiting,
-                Some("waits for its live config".to_owned()),
-            );
+            return self.set_phase(name, Phase::Waiting, Some("waits for its live config".to_owned()));
         }
+
         let failed = state.unit.state == UnitState::Failed;
         let tried = self.facts.attempt(&action).is_some();
         let was_healthy = state.healthy_with.is_some() && state.healthy_with == state.unit.started_with;
@@ -374,7 +371,7 @@ impl Decider<'_> {
         let phase = if broken { Phase::Failing } else { Phase::Starting };
         let note = self.facts.error_of(&action).or_else(|| failed.then(|| "the unit failed".to_owned()));
         self.schedule(action);
-        self.set_phase(&component.name, phase, note);
+        self.set_phase(name, phase, note);
     }
 
     /// Describes the first direct dependency that is missing from the manifest or fails `is_satisfied`.

@@ -26,7 +26,6 @@ use crate::cluster::MasterRequestError;
 use crate::host::accounts::{self, AccountError};
 use crate::host::files::{FileError, remove, remove_atomic};
 use crate::host::systemd::{Systemd, SystemdError};
-use crate::identity::Tls;
 use crate::identity::authorized_keys::set_access_keys;
 use crate::identity::rotation::{CredentialsError, install_credentials};
 use crate::paths::Paths;
@@ -81,7 +80,6 @@ pub enum ActionError {
 pub struct ActionExecutor {
     pub paths: Paths,
     pub context: Arc<Context>,
-    pub tls: Tls,
     pub systemd: Systemd,
 }
 

@@ -143,7 +143,7 @@ impl Default for Limits {
 pub struct Context {
     pub identity: Arc<Identity>,
     pub artifact_store: Arc<ArtifactStore>,
-    tls: Tls,
+    pub(crate) tls: Tls,
     pub(crate) peers: Arc<dyn PeerService>,
     pub(crate) status: watch::Receiver<NodeStatus>,
     pub(crate) cluster: Arc<Cluster>,

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, NameError};
-use rustix::fs::FlockOperation;
 use tokio::sync::{Semaphore, watch};
 
 use crate::cluster::Cluster;
@@ -192,7 +191,7 @@ impl ArtifactStore {
         let is_part = |path: &PathBuf| path.extension().is_some_and(|ending| ending == "part");
         for path in entries.flatten().map(|entry| entry.path()).filter(is_part) {
             let Ok(file) = fs::File::open(&path) else { continue };
-            if rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
+            if file.try_lock().is_ok() {
                 remove(&path)?;
             }
         }

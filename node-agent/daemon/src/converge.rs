@@ -26,7 +26,7 @@ use castrum_model::manifest::{ComponentManifest, Manifest, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::preflight::Measurements;
 use castrum_model::status::NodeStatus;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tracing::{error, field, info, warn};
@@ -103,8 +103,7 @@ pub struct Converger {
     accepted: watch::Sender<Option<Arc<Manifest>>>,
     self_update: SelfUpdateState,
     pending_update: Option<PendingUpdate>,
-    finished: mpsc::UnboundedReceiver<FinishedAction>,
-    finished_sender: mpsc::UnboundedSender<FinishedAction>,
+    actions: JoinSet<FinishedAction>,
     /// The manifest generation and the monotonic time of the last garbage collection of blobs.
     collected: (u64, Timestamp),
     /// Whether new credentials were installed. The agent must restart to use them.
@@ -120,12 +119,11 @@ impl Converger {
         status: watch::Sender<NodeStatus>,
         accepted: watch::Sender<Option<Arc<Manifest>>>,
     ) -> Self {
-        let (finished_sender, finished) = mpsc::unbounded_channel();
         let history = CheckHistory::open(executor.paths.history());
         machine.start(&status.borrow(), monotonic());
 
         let converger = Self {
-            checks: CheckRunner::new(Arc::clone(&executor.tls.components), history),
+            checks: CheckRunner::new(Arc::clone(&executor.context.tls.components), history),
             restart_timers: RestartTimers::default(),
             workloads: BTreeMap::new(),
             status: StatusPublisher::new(executor.paths.clone(), status),
@@ -135,8 +133,7 @@ impl Converger {
             accepted,
             self_update,
             pending_update: None,
-            finished,
-            finished_sender,
+            actions: JoinSet::new(),
             collected: (0, Timestamp(0)),
             credentials_changed: false,
         };
@@ -170,7 +167,7 @@ impl Converger {
                     }
                 }
                 () = systemd.changed() => {}
-                Some(finished) = self.finished.recv() => self.finish(finished),
+                Some(Ok(finished)) = self.actions.join_next() => self.finish(finished),
                 event = agent_update::next_event(&mut self.pending_update) => {
                     let must_exit = self.handle_update_event(event);
                     if must_exit {
@@ -323,7 +320,7 @@ impl Converger {
     fn observe(&self, manifest: Arc<Manifest>) -> Result<Observation, FileError> {
         let observe = |name: ComponentName| {
             let component = manifest.component(&name);
-            let checks = component.map_or_else(BTreeMap::new, |component| {
+            let checks = component.map_or_default(|component| {
                 self.checks.fresh_results(&name, &component.checks, &self.invocations(&manifest, component))
             });
             let unit = self.executor.systemd.snapshot(&name);
@@ -341,7 +338,7 @@ impl Converger {
     }
 
     /// Starts a task that performs `action`. The state machine must already have recorded the action as begun.
-    fn spawn(&self, manifest: &Arc<Manifest>, action: &Action) {
+    fn spawn(&mut self, manifest: &Arc<Manifest>, action: &Action) {
         // Close the preflight listeners first, so that the component can bind its ports.
         if let Action::Start { component, .. } | Action::Restart { component, .. } = action {
             self.executor.context.listeners.close(component);
@@ -354,8 +351,7 @@ impl Converger {
         let executor = Arc::clone(&self.executor);
         let manifest = Arc::clone(manifest);
         let action = action.clone();
-        let finished_sender = self.finished_sender.clone();
-        tokio::spawn(async move {
+        self.actions.spawn(async move {
             let mut workloads = None;
             let result = match &action {
                 Action::Preflight { is_fresh, .. } => executor.measure(&manifest, *is_fresh).await.map(Some),
@@ -367,9 +363,7 @@ impl Converger {
                 }
                 _ => executor.perform(&manifest, &action).await.map(|()| None),
             };
-            let result = result.map_err(|error| chain(&error));
-            // Sending fails only when the agent is shutting down.
-            drop(finished_sender.send(FinishedAction { action, result, workloads }));
+            FinishedAction { action, result: result.map_err(|error| chain(&error)), workloads }
         });
     }
 

@@ -57,10 +57,10 @@ pub enum HttpError {
     InvalidResponse { to: String, source: serde_json::Error },
 }
 
-/// The method, body and limits of a request.
+/// The body and limits of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct HttpRequestOptions<'a> {
-    pub method: &'a str,
+    /// With a body, the method is `POST`, and otherwise `GET`.
     pub body: Option<&'a Value>,
     pub timeout: Duration,
     /// The size limit for the response body.
@@ -82,10 +82,9 @@ pub async fn request(
 ) -> Result<HttpResponse, HttpError> {
     let (endpoint, path) = Endpoint::for_url(tls, url)?;
     let body = options.body.map(|body| Bytes::from(body.to_string()));
+    let method = if body.is_some() { Method::POST } else { Method::GET };
     with_timeout(options.timeout, &endpoint.name, async {
         let mut connection = HttpConnection::connect(&endpoint).await?;
-        let method = Method::from_bytes(options.method.as_bytes())
-            .map_err(|source| HttpError::Request { to: endpoint.name.clone(), source: source.into() })?;
         connection.round_trip(method, &path, body, options.max_bytes).await
     })
     .await

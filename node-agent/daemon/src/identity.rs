@@ -140,10 +140,7 @@ impl Identity {
         let verify_keys = keys.collect::<Option<Vec<_>>>();
         let verify_keys = verify_keys.ok_or_else(|| bad("verify_key", "not 32 bytes in base64"))?;
 
-        let authorities: Vec<String> = std::iter::once(boot.ca).chain(boot.authorities).collect();
-        let trusted = certificates("cluster's CA certificate", &authorities)?;
-        let others = boot.former_cas;
-        let former = certificates("CA certificate of an earlier keyring", &others)?;
+        let current: Vec<String> = std::iter::once(boot.ca).chain(boot.authorities).collect();
 
         Ok(Self {
             root: root.to_owned(),
@@ -154,9 +151,9 @@ impl Identity {
             masters: boot.masters,
             agent: boot.agent,
             api_port: boot.api_port,
-            authorities: trusted,
-            former,
-            trusted: authorities.into_iter().chain(others).collect(),
+            authorities: certificates("cluster's CA certificate", &current)?,
+            former: certificates("CA certificate of an earlier keyring", &boot.former_cas)?,
+            trusted: [current, boot.former_cas].concat(),
             verify_keys,
         })
     }
@@ -217,10 +214,9 @@ impl Identity {
         Ok(Zeroizing::new(fs::read(&path).map_err(FileError::context("read", &path))?))
     }
 
-    pub(crate) fn tls_from(&self, certificate: &[u8], key: &[u8]) -> Result<Tls, IdentityError> {
+    fn tls_from(&self, certificate: &[u8], key: &[u8]) -> Result<Tls, IdentityError> {
         let chain = parse_chain("node's certificate", certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|source| IdentityError::Pem { kind: "node's key", source })?;
+        let key = parse_key("node's key", key)?;
 
         let client = |roots| {
             let client = client_builder(roots)?.with_client_auth_cert(chain.clone(), key.clone_key());
@@ -297,8 +293,7 @@ pub(crate) fn client_from_files(files: &TlsFiles) -> Result<Arc<ClientConfig>, I
         return Ok(Arc::new(builder.with_no_client_auth()));
     };
     let chain = parse_chain("client certificate", &read(certificate)?)?;
-    let key = PrivateKeyDer::from_pem_slice(&read(key)?)
-        .map_err(|source| IdentityError::Pem { kind: "client key", source })?;
+    let key = parse_key("client key", &read(key)?)?;
     Ok(Arc::new(builder.with_client_auth_cert(chain, key).map_err(IdentityError::Tls)?))
 }
 
@@ -312,6 +307,10 @@ fn client_builder(
 fn parse_chain(kind: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let chain: Result<_, _> = CertificateDer::pem_slice_iter(pem).collect();
     chain.map_err(|source| IdentityError::Pem { kind, source })
+}
+
+fn parse_key(kind: &'static str, pem: &[u8]) -> Result<PrivateKeyDer<'static>, IdentityError> {
+    PrivateKeyDer::from_pem_slice(pem).map_err(|source| IdentityError::Pem { kind, source })
 }
 
 fn root_store(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, IdentityError> {

@@ -14,7 +14,7 @@ use castrum_model::boot::{REENROLL_DIR, ResignedManifests};
 use zeroize::Zeroizing;
 
 use crate::host::files::{FileError, remove, write_atomic};
-use crate::identity::join::verify_certificate;
+use crate::identity::join::verify_key_pair;
 use crate::identity::{Identity, IdentityError, ManifestError, REENROLLED_FILE, trust_store};
 use crate::paths::Paths;
 use crate::state_file::{StateFile, StateFileError};
@@ -93,7 +93,6 @@ pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), Reenro
 fn validated_key_pair(new: &Identity) -> Result<Zeroizing<Vec<u8>>, ReenrollError> {
     let certificate = new.read_pki("node.crt")?.ok_or(ReenrollError::NoCertificate)?;
     let key = new.read_pki("node.key")?.ok_or(ReenrollError::NoCertificate)?;
-    verify_certificate(new, &String::from_utf8_lossy(&certificate))?;
-    new.tls_from(&certificate, &key)?;
+    verify_key_pair(new, &String::from_utf8_lossy(&certificate), &key)?;
     Ok(Zeroizing::new([certificate.as_slice(), key.as_slice()].concat()))
 }

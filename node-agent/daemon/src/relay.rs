@@ -24,7 +24,6 @@ use tokio::sync::watch;
 
 use crate::host::files::{FileError, write_atomic};
 use crate::identity::Identity;
-use crate::paths::Paths;
 use crate::sync::lock;
 use change_log::ChangeLog;
 use download_trees::DownloadTrees;
@@ -134,7 +133,7 @@ impl Relay {
 
     /// The copy of the CLI's state. A damaged one counts as none, so that the next run replaces it.
     pub(crate) fn state_copy(&self) -> Option<StateCopy> {
-        let json = std::fs::read(Paths::new(&self.identity.root).at(STATE_COPY_FILE)).ok()?;
+        let json = std::fs::read(self.identity.paths().at(STATE_COPY_FILE)).ok()?;
         serde_json::from_slice(&json).ok()
     }
 
@@ -145,7 +144,7 @@ impl Relay {
             return Ok(());
         }
         let json = serde_json::to_vec(copy).expect("a copy is plain data");
-        write_atomic(&Paths::new(&self.identity.root).at(STATE_COPY_FILE), &json, 0o600)
+        write_atomic(&self.identity.paths().at(STATE_COPY_FILE), &json, 0o600)
     }
 
     pub(crate) fn nodes(&self) -> Vec<Peer> {
@@ -172,9 +171,8 @@ impl Relay {
     }
 
     /// Like [`Self::blobs`], without the snapshots.
-    pub(crate) fn software(&self) -> Vec<Blob> {
-        let software = lock(&self.state).manifests.software();
-        software.into_iter().map(|(digest, size)| Blob { digest, size }).collect()
+    pub(crate) fn software(&self) -> BTreeSet<Blob> {
+        lock(&self.state).manifests.software()
     }
 
     /// Returns the backup snapshots that manifests stopped referencing at least `unreferenced_for` ago. Each

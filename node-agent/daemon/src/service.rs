@@ -2,7 +2,8 @@
 //! thread.
 
 use std::io;
-use std::os::unix::net::UnixDatagram;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use crate::state_file::{StateFile, StateFileError};
 const MAX_BLOCKING_THREADS: usize = 4;
 /// systemd restarts the node agent if its thread makes no progress for this long.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_mins(1);
+const REPLICATION_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Why the node agent cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -100,13 +102,13 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let (offer, offered) = watch::channel(None);
     let (accept, accepted) = watch::channel(None);
     let peers = Arc::new(PeerHandler::new(accepted.clone()));
-    let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status, Limits::default())?;
+    let context = Context::new(Arc::clone(&identity), tls, peers, status, Limits::default())?;
     let port = identity.api_port;
     let listener = listen(port).await.map_err(|source| ServiceError::Listen { port, source })?;
 
     let systemd = Systemd::default();
     let executor =
-        ActionExecutor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
+        ActionExecutor { paths: paths.clone(), context: Arc::clone(&context), systemd: systemd.clone() };
     tokio::spawn(renewal::run(Arc::clone(&context), systemd.clone(), accepted));
     tokio::spawn(systemd.run());
     tokio::spawn(metrics::export(paths.metrics(), status_sender.subscribe()));
@@ -129,9 +131,8 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 }
 
 async fn replicate_software(context: Arc<Context>) {
-    const INTERVAL: std::time::Duration = std::time::Duration::from_mins(1);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(REPLICATION_INTERVAL).await;
         context.replicate_software().await;
     }
 }
@@ -178,14 +179,12 @@ async fn feed_watchdog() {
 /// Sends a message to the service manager, if there is one. See `sd_notify(3)`.
 fn notify(message: &str) {
     let Ok(path) = std::env::var("NOTIFY_SOCKET") else { return };
-    let sent = UnixDatagram::unbound().and_then(|socket| match path.strip_prefix('@') {
-        Some(name) => {
-            use std::os::linux::net::SocketAddrExt as _;
-            let address = std::os::unix::net::SocketAddr::from_abstract_name(name)?;
-            socket.send_to_addr(message.as_bytes(), &address)
-        }
-        None => socket.send_to(message.as_bytes(), &path),
-    });
+    let address = match path.strip_prefix('@') {
+        Some(name) => SocketAddr::from_abstract_name(name),
+        None => SocketAddr::from_pathname(&path),
+    };
+    let sent =
+        address.and_then(|address| UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address));
     if let Err(error) = sent {
         tracing::warn!(%error, "failed to notify systemd");
     }

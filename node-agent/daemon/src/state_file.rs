@@ -20,8 +20,6 @@ pub enum StateFileError {
     Parse { path: PathBuf, source: serde_json::Error },
     #[error("the state file has format version {found}, but this agent supports only {STATE_FORMAT}")]
     Format { found: u32 },
-    #[error("failed to serialize the node state")]
-    Json(#[source] serde_json::Error),
 }
 
 pub(crate) fn read_state(path: &Path) -> Result<NodeState<SignedManifest>, StateFileError> {
@@ -69,7 +67,7 @@ impl Backend for StateFile {
     }
 
     fn save(&mut self, state: &NodeState<SignedManifest>) -> Result<(), StateFileError> {
-        let text = serde_json::to_vec(state).map_err(StateFileError::Json)?;
+        let text = serde_json::to_vec(state).expect("the state is plain data");
         Ok(write_atomic(&self.path, &text, 0o600)?)
     }
 

@@ -4,6 +4,7 @@
 //! The `index` is a concatenation of records that saves requests; it may be stale, damaged or missing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
@@ -85,16 +86,17 @@ pub(super) struct Records {
     indexed: Arc<BTreeSet<String>>,
 }
 
-impl Records {
-    /// A backup has several files during an update, and after an interrupted or concurrent one.
-    fn versions(&self, name: &str) -> std::collections::btree_map::Range<'_, String, Entry> {
-        // `/` follows `.` in ASCII.
-        self.files.range(format!("{name}.")..format!("{name}/"))
-    }
+/// The range of a backup's file names. It has several files during an update, and after an interrupted or concurrent one.
+fn versions_of(name: &str) -> Range<String> {
+    // `/` follows `.` in ASCII.
+    format!("{name}.")..format!("{name}/")
+}
 
+impl Records {
     /// The readable version with the latest test, or else the reason why there is none.
     pub(super) fn current(&self, name: &str) -> Option<Result<&Backup, &'static str>> {
-        self.versions(name)
+        self.files
+            .range(versions_of(name))
             .map(|(_, entry)| entry.as_ref().map(|record| &record.backup).map_err(|cause| *cause))
             .max_by_key(|version| version.ok().map(|backup| (precedence(backup), backup.verification.at())))
     }
@@ -105,11 +107,7 @@ impl Records {
 
     /// Forgets a backup, and returns its files.
     pub(super) fn remove(&mut self, name: &str) -> Vec<String> {
-        let files: Vec<_> = self.versions(name).map(|(file, _)| file.clone()).collect();
-        for file in &files {
-            self.files.remove(file);
-        }
-        files
+        self.files.extract_if(versions_of(name), |_, _| true).map(|(file, _)| file).collect()
     }
 
     pub(super) fn listing(&self) -> Listing {

@@ -30,10 +30,8 @@ impl Decider<'_> {
             return desired;
         }
         let is_drained = |component: &&ComponentManifest| {
-            self.facts
-                .components
-                .get(&component.name)
-                .is_some_and(|state| state.availability_request.confirms(Availability::Drained))
+            let state = self.facts.components.get(&component.name);
+            state.is_some_and(|state| state.availability_request.confirms(Availability::Drained))
         };
         let unhealthy = |component: &ComponentManifest| {
             self.decision.phase(&component.name).is_some_and(|phase| phase != Phase::Healthy)

@@ -65,7 +65,7 @@ impl Decider<'_> {
         let facts = self.facts;
         let mut any_running = false;
         for dependent in manifest.dependents(dependency) {
-            let has_unit = manifest.components.iter().any(|c| c.name == *dependent && c.unit.is_some());
+            let has_unit = manifest.component(dependent).is_some_and(|component| component.unit.is_some());
             if !has_unit {
                 continue;
             }

@@ -54,17 +54,15 @@ impl<B: Backend> NodeMachine<B> {
     pub fn finish_action(
         &mut self,
         action: &Action,
-        result: Result<Option<Measurements>, String>,
+        mut result: Result<Option<Measurements>, String>,
         now: Now,
     ) -> Option<String> {
         let action = self.running.take(action)?;
-        let result = match &action {
-            Action::RunHook { run } => {
-                let saved = self.update(|state| state.hooks.finish(run, result.is_ok()));
-                saved.map_err(|error| B::describe(&error)).and(result)
-            }
-            _ => result,
-        };
+        if let Action::RunHook { run } = &action
+            && let Err(error) = self.update(|state| state.hooks.finish(run, result.is_ok()))
+        {
+            result = Err(B::describe(&error));
+        }
         let result = result.and_then(|measurements| match action {
             Action::Preflight { .. } => self.record_preflight(measurements.as_ref()),
             _ => self.record_success(&action).map_err(|error| B::describe(&error)),
@@ -137,8 +135,7 @@ impl<B: Backend> NodeMachine<B> {
     }
 
     fn record_restore(&mut self, component: &ComponentName, id: &str) -> Result<(), B::SaveError> {
-        let manifest = self.manifest().cloned();
-        let declared = manifest.as_ref().and_then(|manifest| manifest.component(component));
+        let declared = self.manifest().and_then(|manifest| manifest.component(component));
         let Some(restore) = declared.and_then(|component| component.restore.as_ref()).filter(|r| r.id == id)
         else {
             // The manifest has changed meanwhile.

@@ -237,11 +237,10 @@ impl<B: Backend> NodeMachine<B> {
     /// Whether every component of `manifest` has been healthy with its configuration in that manifest, apart from
     /// the known failures of `next`.
     fn was_healthy(&self, manifest: &Manifest, next: &Manifest) -> bool {
-        manifest.components.iter().filter(|component| !next.is_known_failure(&component.name)).all(
-            |component| {
-                let state = self.state.components.get(&component.name);
-                state.is_some_and(|state| state.healthy_with.as_ref() == Some(&component.process_digest()))
-            },
-        )
+        manifest.components.iter().all(|component| {
+            let state = self.state.components.get(&component.name);
+            next.is_known_failure(&component.name)
+                || state.is_some_and(|state| state.healthy_with == Some(component.process_digest()))
+        })
     }
 }

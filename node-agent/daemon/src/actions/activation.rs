@@ -94,13 +94,7 @@ pub(crate) fn activate(paths: &Paths, manifest: &Manifest, release: &str) -> Res
     }
     for component in &manifest.components {
         let link = unit_link(paths, &component.name);
-        if component.unit.is_some()
-            && let Some(tree) = config_name(component)
-        {
-            // The releases of older node agents lack this link.
-            let name = component.unit_name();
-            let config = Path::new("../../../config").join(tree);
-            swap_link(&target.join(component.name.as_str()).join(&name), &config.join(&name))?;
+        if component.unit.is_some() {
             swap_link(&link, &unit_target(&component.name))?;
         } else {
             remove(&link)?;

@@ -30,8 +30,7 @@ pub fn clean_up(paths: &Paths) -> Result<(), FileError> {
 pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError> {
     let accounts = accounts::all(paths)?;
     let releases = names(&paths.releases())?;
-    let active = fs::read_link(paths.active()).ok();
-    let active = active.and_then(|target| file_name(&target));
+    let active = fs::read_link(paths.active()).ok().and_then(|target| file_name(&target));
 
     let components = manifest.components.iter().map(|c| &c.name);
     let mut live_configs = BTreeMap::new();

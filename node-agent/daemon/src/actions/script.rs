@@ -15,6 +15,7 @@ use backon::Retryable as _;
 use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{MemberOperation, RestoreManifest};
 use castrum_model::names::{ComponentName, NodeName};
+use itertools::Itertools as _;
 use rustix::process::{Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -123,10 +124,10 @@ pub(super) async fn run(
 pub(super) fn failure(stderr: &[u8], status: ExitStatus) -> ScriptError {
     let stderr = String::from_utf8_lossy(stderr);
     // Report several lines, because the last one often only summarizes the error before it.
-    let lines =
-        stderr.trim().lines().rev().take(3).map(|line| line.chars().take(MAX_LINE_CHARS).collect::<String>());
-    let stderr = lines.reduce(|later, earlier| format!("{earlier}; {later}"));
-    ScriptError::Failed(format!("{} ({status})", stderr.as_deref().unwrap_or("no error output")))
+    let shorten = |line: &str| line.chars().take(MAX_LINE_CHARS).collect::<String>();
+    let lines = stderr.trim().lines().tail(3).map(shorten).join("; ");
+    let output = if lines.is_empty() { "no error output" } else { &lines };
+    ScriptError::Failed(format!("{output} ({status})"))
 }
 
 /// Opens, locks and truncates the file at `path`, waiting while another process holds the lock.

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use castrum_model::names::Digest;
 
 use crate::error::chain;
-use crate::host::files::{read_if_exists, write_atomic};
+use crate::host::files::{read_text, write_atomic};
 use crate::sync::lock;
 
 /// How many of the most recent agent binaries stay downloadable.
@@ -22,8 +22,8 @@ pub(super) struct AgentBinaries {
 
 impl AgentBinaries {
     pub(super) fn open(path: PathBuf) -> Self {
-        let text = read_if_exists(&path).ok().flatten().unwrap_or_default();
-        let digests = String::from_utf8_lossy(&text).lines().filter_map(|line| line.parse().ok()).collect();
+        let text = read_text(&path).unwrap_or_default();
+        let digests = text.lines().filter_map(|line| line.parse().ok()).collect();
         Self { path, digests: Mutex::new(digests) }
     }
 

@@ -2,7 +2,7 @@
 //! until it presents a certificate. Anonymous connections are limited separately, and a new one displaces an
 //! old one, so that they cannot lock out members. `axum::serve` can limit neither the time nor the memory for headers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use itertools::Itertools as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
@@ -142,10 +143,7 @@ impl AnonymousConnections {
         self.open.retain(|(_, sender)| !sender.is_closed());
         self.open.push_back((from, sender));
 
-        let mut counts = BTreeMap::<IpAddr, usize>::new();
-        for (address, _) in &self.open {
-            *counts.entry(*address).or_default() += 1;
-        }
+        let counts = self.open.iter().counts_by(|(address, _)| *address);
         let most = counts.values().copied().max().unwrap_or_default();
 
         let is_over_limit = self.open.len() > self.max_total || most > self.max_per_address;

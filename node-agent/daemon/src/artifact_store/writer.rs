@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
-use rustix::fs::FlockOperation;
 
 use super::ArtifactStoreError;
 use crate::host::files::{FileError, finish_digest, rename_synced};
@@ -36,7 +35,7 @@ impl BlobWriter {
         let open = || {
             let file = File::options().write(true).create_new(true).mode(0o600).open(&temp)?;
             // The lock lets a sweep distinguish a live writer from a crashed one.
-            rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+            file.try_lock()?;
             Ok(file)
         };
         let file = open().map_err(FileError::context("use", &temp))?;

@@ -1,9 +1,9 @@
 //! Evaluates one HTTP, TCP, command or file assertion. An inconclusive result is `Unknown` and never counts
 //! as healthy.
 
-use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::status::Verdict;
 use futures_util::future::join;
 use itertools::Itertools;
-use rustix::fs::{Mode, OFlags};
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -21,6 +20,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::error::chain;
+use crate::host::files::open_untrusted;
 use crate::host::net::parse_host;
 use crate::http::{HttpError, HttpRequestOptions, HttpResponse, request};
 use crate::identity::client_from_files;
@@ -70,9 +70,7 @@ async fn send_request(
     http: &HttpAssertion,
     timeout: Duration,
 ) -> Result<HttpResponse, HttpError> {
-    let method = if http.body.is_some() { "POST" } else { "GET" };
-    let options =
-        HttpRequestOptions { method, body: http.body.as_ref(), timeout, max_bytes: MAX_RESPONSE_BYTES };
+    let options = HttpRequestOptions { body: http.body.as_ref(), timeout, max_bytes: MAX_RESPONSE_BYTES };
     // Read the files for every request, because they are replaced when a certificate is renewed.
     let own = http.tls.as_deref().map(client_from_files).transpose();
     let own = own.map_err(|source| HttpError::TlsFiles { to: http.url.clone(), source: Box::new(source) })?;
@@ -186,9 +184,7 @@ fn address(to: &str) -> Option<SocketAddr> {
 
 fn check_status_file(path: &str) -> (Verdict, String) {
     let read = || {
-        // The directory belongs to the component's account, which must not make root read another file or wait for a pipe.
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        let file = open_untrusted(Path::new(path))?;
         let mut content = Vec::new();
         file.take(MAX_OUTPUT_BYTES as u64).read_to_end(&mut content)?;
         io::Result::Ok(String::from_utf8_lossy_owned(content))

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::process::Command;
@@ -25,12 +26,7 @@ pub(super) async fn read_journal(unit: &str) -> Vec<String> {
 
 /// The last distinct messages in the output of `journalctl --output=json`, oldest first.
 fn last_lines(journal: &str) -> Vec<String> {
-    let mut lines = Vec::new();
-    for line in journal.lines().rev().filter_map(message) {
-        if lines.len() < LOG_LINES && !lines.contains(&line) {
-            lines.push(line);
-        }
-    }
+    let mut lines: Vec<_> = journal.lines().rev().filter_map(message).unique().take(LOG_LINES).collect();
     lines.reverse();
     lines
 }
@@ -66,8 +62,8 @@ fn is_go_stack_frame(line: &str) -> bool {
 fn without_metadata(line: &str) -> String {
     let fields: Value = serde_json::from_str(line).unwrap_or_default();
     if fields["msg"].is_string() {
-        let parts = ["level", "msg", "error", "err"].into_iter().filter_map(|key| fields[key].as_str());
-        return parts.collect::<Vec<_>>().join(": ");
+        let mut parts = ["level", "msg", "error", "err"].into_iter().filter_map(|key| fields[key].as_str());
+        return parts.join(": ");
     }
 
     match line.split_once("] ") {

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::actions::os_update::is_reboot_required;
 use crate::clock::wall_clock;
 use crate::error::chain;
-use crate::host::files::{FileError, make_dir, write_unsynced};
+use crate::host::files::{FileError, make_dir, parent, write_unsynced};
 use crate::identity::Identity;
 use crate::identity::rotation::installed_credentials;
 use crate::paths::Paths;
@@ -149,7 +149,7 @@ impl StatusPublisher {
     fn write_file(&self) -> Result<(), FileError> {
         let path = self.paths.status();
         let text = serde_json::to_vec(&*self.status.borrow()).unwrap_or_default();
-        make_dir(path.parent().unwrap_or(&path))?;
+        make_dir(parent(&path))?;
         // `/run` is in memory, so no fsync is needed. The rename keeps readers from seeing a partial file.
         write_unsynced(&path, &text)
     }

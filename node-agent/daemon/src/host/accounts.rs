@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-use super::files::{FileError, read_if_exists};
+use super::files::{FileError, read_text};
 use crate::paths::Paths;
 
 const TOOL: &str = "systemd-sysusers";
@@ -54,8 +54,7 @@ pub(crate) async fn create(paths: &Paths, account: &str) -> Result<(), AccountEr
 }
 
 pub(crate) fn all(paths: &Paths) -> Result<BTreeMap<String, OwnerIds>, FileError> {
-    let text = read_if_exists(&paths.passwd())?.unwrap_or_default();
-    Ok(String::from_utf8_lossy(&text).lines().filter_map(parse_passwd_line).collect())
+    Ok(read_text(&paths.passwd())?.lines().filter_map(parse_passwd_line).collect())
 }
 
 pub(crate) fn ids(paths: &Paths, account: &str) -> Result<OwnerIds, AccountError> {
@@ -64,8 +63,7 @@ pub(crate) fn ids(paths: &Paths, account: &str) -> Result<OwnerIds, AccountError
 
 /// Returns the IDs and the home directory of a login account, or `None` if it does not exist.
 pub(crate) fn home(paths: &Paths, account: &str) -> Result<Option<(OwnerIds, PathBuf)>, FileError> {
-    let text = read_if_exists(&paths.passwd())?.unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
+    let text = read_text(&paths.passwd())?;
     let mut entries =
         text.lines().filter_map(|line| Some((parse_passwd_line(line)?, line.split(':').nth(5)?)));
     let found = entries.find(|((name, _), _)| name == account);

@@ -41,6 +41,18 @@ pub(crate) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, FileError> 
     }
 }
 
+/// Reads a file as text, and replaces invalid UTF-8. A missing file counts as empty.
+pub(crate) fn read_text(path: &Path) -> Result<String, FileError> {
+    Ok(read_if_exists(path)?.map_or_default(String::from_utf8_lossy_owned))
+}
+
+/// Opens a file for reading in a directory that a component's account owns. That account must not make root follow a link to
+/// another file, or wait for a pipe.
+pub(crate) fn open_untrusted(path: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
 /// Replaces a file atomically and durably, and creates its parent directories.
 pub(crate) fn write_atomic(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
     make_dir(parent(path))?;
@@ -96,10 +108,8 @@ fn files_and_directories(root: &Path) -> Result<Vec<PathBuf>, FileError> {
 /// The kernel merges concurrent flushes. One `syncfs` would also wait for the data of every other process.
 fn sync_concurrently(paths: &[PathBuf]) -> Result<(), FileError> {
     let sync = |path: &PathBuf| {
-        // A component's account owns its directory of secrets, and could put a link or a pipe there.
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let synced = rustix::fs::open(path, flags, Mode::empty()).and_then(rustix::fs::fsync);
-        synced.map_err(io::Error::from).map_err(FileError::context("sync", path))
+        // A component's account owns its directory of secrets.
+        open_untrusted(path).and_then(|file| file.sync_all()).map_err(FileError::context("sync", path))
     };
     thread::scope(|scope| {
         let mut threads = Vec::new();

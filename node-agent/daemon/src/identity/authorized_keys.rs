@@ -8,9 +8,7 @@ use castrum_model::boot::{ACCESS_KEY_SUFFIX, LOGIN_USER};
 use castrum_model::names::ClusterId;
 
 use crate::host::accounts;
-use crate::host::files::{
-    FileError, read_if_exists, rename_synced, set_owner, temporary_sibling, write_synced,
-};
+use crate::host::files::{FileError, read_text, rename_synced, set_owner, temporary_sibling, write_synced};
 use crate::paths::Paths;
 
 const FILE: &str = ".ssh/authorized_keys";
@@ -24,8 +22,7 @@ pub(super) fn set_login_keys(paths: &Paths, cluster: &ClusterId, logins: &[Strin
 /// The installed keys from `access.authorizedKeys`; `None` if Castrum does not manage this host's logins.
 pub(crate) fn access_keys(paths: &Paths, cluster: &ClusterId) -> Result<Option<Vec<String>>, FileError> {
     let Some((_, home)) = accounts::home(paths, LOGIN_USER)? else { return Ok(None) };
-    let text = read_if_exists(&home.join(FILE))?.unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
+    let text = read_text(&home.join(FILE))?;
     let keys = text.lines().filter_map(|line| line.strip_suffix(ACCESS_KEY_SUFFIX)).map(str::to_owned);
     Ok(text.contains(&format!(" castrum-{cluster}")).then(|| keys.collect()))
 }
@@ -42,8 +39,7 @@ pub(crate) fn set_access_keys(paths: &Paths, keys: &[String]) -> Result<(), File
 fn edit(paths: &Paths, change: impl FnOnce(&str) -> Option<String>) -> Result<(), FileError> {
     let Some((owner, home)) = accounts::home(paths, LOGIN_USER)? else { return Ok(()) };
     let path = home.join(FILE);
-    let text = read_if_exists(&path)?.unwrap_or_default();
-    let Some(next) = change(&String::from_utf8_lossy(&text)) else { return Ok(()) };
+    let Some(next) = change(&read_text(&path)?) else { return Ok(()) };
     let temporary = temporary_sibling(&path);
     write_synced(&temporary, next.as_bytes(), 0o600)?;
     set_owner(&temporary, owner)?;

@@ -70,8 +70,7 @@ pub fn prepare(identity: &Identity) -> Result<JoinRequest, IdentityError> {
 /// Stores the node's certificate if it matches this cluster, node, role and key. Then deletes the token and
 /// the signing request.
 pub fn accept(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
-    verify_certificate(identity, pem)?;
-    identity.tls_from(pem.as_bytes(), &identity.require_pki("node.key")?)?;
+    verify_key_pair(identity, pem, &identity.require_pki("node.key")?)?;
     write_certificates(&identity.paths().pki().join("node.crt"), pem)?;
     delete_token(identity)
 }
@@ -192,7 +191,8 @@ pub(crate) fn host_keys(root: &Path) -> BTreeSet<String> {
     files.filter_map(|entry| host_key(&fs::read_to_string(entry.path()).ok()?).ok()).collect()
 }
 
-pub(crate) fn verify_certificate(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
+/// Checks that the certificate `pem` is from this cluster, for this node and its role, and that it belongs to `key`.
+pub(crate) fn verify_key_pair(identity: &Identity, pem: &str, key: &[u8]) -> Result<(), IdentityError> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|source| IdentityError::Pem { kind: "node's certificate", source })?;
     let own = node_dns(&identity.node);
@@ -213,7 +213,7 @@ pub(crate) fn verify_certificate(identity: &Identity, pem: &str) -> Result<(), I
             .map_err(|_| wrong(&name, webpki::Error::MalformedDnsIdentifier))?;
         certificate.verify_is_valid_for_subject_name(&server).map_err(|source| wrong(&name, source))?;
     }
-    Ok(())
+    identity.tls_from(pem.as_bytes(), key).map(drop)
 }
 
 fn delete_token(identity: &Identity) -> Result<(), IdentityError> {

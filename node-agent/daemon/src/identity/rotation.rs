@@ -10,14 +10,12 @@ use std::path::{Path, PathBuf};
 use castrum_model::boot::BootConfig;
 use castrum_model::keys::Credentials;
 use castrum_model::names::Digest;
-use rustls_pki_types::PrivateKeyDer;
-use rustls_pki_types::pem::PemObject as _;
 use zeroize::Zeroizing;
 
 use super::authorized_keys::set_login_keys;
-use super::join::{MAX_CERTIFICATE_BYTES, verify_certificate};
+use super::join::{MAX_CERTIFICATE_BYTES, verify_key_pair};
 use super::{Identity, IdentityError, REENROLLED_FILE, read_boot, trust_store};
-use crate::host::files::{FileError, read_if_exists, remove, write_atomic};
+use crate::host::files::{FileError, read_text, remove, write_atomic};
 use crate::paths::Paths;
 
 /// Why installing new credentials failed.
@@ -40,8 +38,7 @@ pub fn install_credentials(root: &Path, credentials: &Credentials) -> Result<(),
 
     let current = AgentKeyPair::load(&own)?;
     let certificate = credentials.certificate.as_deref().unwrap_or(current.certificate.as_str());
-    verify_certificate(&next, certificate)?;
-    next.tls_from(certificate.as_bytes(), &current.key)?;
+    verify_key_pair(&next, certificate, &current.key)?;
 
     if let Some(certificate) = &credentials.certificate {
         if current.reenrolled {
@@ -64,8 +61,7 @@ pub fn install_credentials(root: &Path, credentials: &Credentials) -> Result<(),
 /// Returns the digest of the last installed credentials, or `None` if the node still has those it joined
 /// with.
 pub fn installed_credentials(paths: &Paths) -> Result<Option<Digest>, FileError> {
-    let text = read_if_exists(&marker(paths))?;
-    Ok(text.and_then(|text| std::str::from_utf8(&text).ok()?.parse().ok()))
+    Ok(read_text(&marker(paths))?.parse().ok())
 }
 
 /// Implements `join renew`: replaces the node agent's certificate, usually an expired one, with a valid one
@@ -76,8 +72,7 @@ pub fn renew_command(root: &Path, input: &mut impl Read) -> Result<(), Credentia
     let paths = Paths::new(root);
     let own = Identity::load(root)?;
     let current = AgentKeyPair::load(&own)?;
-    verify_certificate(&own, &pem)?;
-    own.tls_from(pem.as_bytes(), &current.key)?;
+    verify_key_pair(&own, &pem, &current.key)?;
     if current.reenrolled {
         let pair = Zeroizing::new([pem.as_bytes(), &current.key].concat());
         return Ok(write_atomic(&paths.pki().join(REENROLLED_FILE), &pair, 0o600)?);
@@ -120,8 +115,6 @@ impl AgentKeyPair {
             return Ok(Self { key, certificate: certificate.to_owned(), reenrolled: true });
         }
         let key = own.require_pki("node.key")?;
-        PrivateKeyDer::from_pem_slice(&key)
-            .map_err(|source| IdentityError::Pem { kind: "node's key", source })?;
         let certificate = own.require_pki("node.crt")?;
         let certificate = String::from_utf8_lossy(&certificate).into_owned();
         Ok(Self { key, certificate, reenrolled: false })

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use castrum_agent_core::{Envelope as _, Offer, compare_offer};
-use castrum_model::manifest::{ManifestHeader, SignedManifest};
+use castrum_model::manifest::{Blob, ManifestHeader, SignedManifest};
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::wire::ManifestVersion;
 use tracing::warn;
@@ -43,8 +43,8 @@ pub(super) struct Manifests {
 #[derive(Debug)]
 struct IndexEntry {
     published: ManifestVersion,
-    /// The size of each, in bytes.
-    blobs: BTreeMap<Digest, u64>,
+    /// The bundles and the agent binaries.
+    software: Vec<Blob>,
     snapshots: BTreeSet<Digest>,
 }
 
@@ -78,22 +78,18 @@ impl Manifests {
     }
 
     pub(super) fn blobs(&self) -> BTreeSet<Digest> {
-        self.stored.values().flat_map(|stored| stored.blobs.keys().cloned()).collect()
+        let snapshots = self.stored.values().flat_map(|stored| &stored.snapshots).cloned();
+        self.software().into_iter().map(|blob| blob.digest).chain(snapshots).collect()
     }
 
-    /// The bundles and agent binaries of all manifests, with their sizes.
-    pub(super) fn software(&self) -> BTreeMap<Digest, u64> {
-        let blobs = self
-            .stored
-            .values()
-            .flat_map(|stored| stored.blobs.iter().filter(|(digest, _)| !stored.snapshots.contains(digest)));
-        blobs.map(|(digest, size)| (digest.clone(), *size)).collect()
+    /// The bundles and agent binaries of all manifests.
+    pub(super) fn software(&self) -> BTreeSet<Blob> {
+        self.stored.values().flat_map(|stored| &stored.software).cloned().collect()
     }
 
     /// Whether the node's manifest references the blob as a bundle or as the agent binary.
     pub(super) fn needs_software(&self, node: &NodeName, digest: &Digest) -> bool {
-        let stored = self.stored.get(node);
-        stored.is_some_and(|stored| stored.blobs.contains_key(digest) && !stored.snapshots.contains(digest))
+        self.stored.get(node).is_some_and(|stored| stored.software.iter().any(|blob| blob.digest == *digest))
     }
 
     pub(super) fn take_unused_snapshots(&mut self, unreferenced_for: Duration) -> BTreeSet<Digest> {
@@ -139,10 +135,10 @@ impl Manifests {
     }
 
     fn index(&mut self, signed: &SignedManifest, head: &ManifestHeader) {
-        let published = ManifestVersion { generation: signed.generation, content: signed.content.clone() };
-        let blobs = head.blobs().map(|blob| (blob.digest.clone(), blob.size)).collect();
-        let snapshots = head.snapshots().map(|blob| blob.digest.clone()).collect();
-        let before = self.stored.insert(signed.node.clone(), IndexEntry { published, blobs, snapshots });
+        let snapshots: BTreeSet<_> = head.snapshots().map(|blob| blob.digest.clone()).collect();
+        let software = head.blobs().filter(|blob| !snapshots.contains(&blob.digest)).cloned().collect();
+        let entry = IndexEntry { published: signed.version(), software, snapshots };
+        let before = self.stored.insert(signed.node.clone(), entry);
         let now = Instant::now();
         self.released_snapshots
             .extend(before.into_iter().flat_map(|stored| stored.snapshots).map(|snapshot| (snapshot, now)));

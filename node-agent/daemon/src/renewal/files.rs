@@ -2,7 +2,7 @@
 //!
 //! The component's account owns that directory. So root follows no link in it, and prepares new files outside it.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,11 +13,12 @@ use castrum_model::status::CertificateUse;
 use castrum_model::trust::Validity;
 use castrum_model::wire::Certificates;
 use castrum_pki::x509::pem_to_der;
-use rustix::fs::{Mode, OFlags};
 use zeroize::Zeroizing;
 
 use crate::host::accounts::OwnerIds;
-use crate::host::files::{FileError, remove, rename_synced, set_owner, temporary_sibling, write_synced};
+use crate::host::files::{
+    FileError, open_untrusted, remove, rename_synced, set_owner, temporary_sibling, write_synced,
+};
 use crate::paths::Paths;
 
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -103,8 +104,7 @@ impl<'a> SecretsDir<'a> {
     fn read(&self, name: &str) -> Result<Zeroizing<String>, FileError> {
         let path = self.path.join(name);
         let read = || {
-            let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-            let file = File::from(rustix::fs::open(&path, flags, Mode::empty())?);
+            let file = open_untrusted(&path)?;
             if file.metadata()?.uid() != self.owner.0 {
                 return Err(io::Error::other("the file and its directory have different owners"));
             }

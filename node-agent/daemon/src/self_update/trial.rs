@@ -12,7 +12,7 @@ use castrum_model::names::Digest;
 use castrum_model::status::FailedAgentUpdate;
 
 use crate::host::files::{
-    FileError, digest_of, parent, read_if_exists, remove, rename_synced, sync_dir, write_atomic,
+    FileError, digest_of, parent, read_text, remove, rename_synced, sync_dir, write_atomic,
 };
 use crate::paths::Paths;
 
@@ -116,8 +116,7 @@ pub fn running_binary_digest() -> Result<Digest, FileError> {
 
 /// Reads the digest and the rest of a one-line file. A file corrupted by a power loss counts as missing.
 fn read(path: &Path) -> Result<Option<(Digest, String)>, FileError> {
-    let Some(text) = read_if_exists(path)? else { return Ok(None) };
-    let text = String::from_utf8_lossy(&text);
+    let text = read_text(path)?;
     let line = text.trim().split_once(' ');
     Ok(line.and_then(|(agent, rest)| Some((agent.parse().ok()?, rest.to_owned()))))
 }

@@ -199,7 +199,6 @@ async fn certificate_of_another_cluster_is_rejected() {
     let (_, foreign) = theirs.enrolled("masters-1", Role::Master, 1);
     let url = format!("https://{}/v1/self", master.address);
     let quick = castrum_agent::http::HttpRequestOptions {
-        method: "GET",
         body: None,
         timeout: crate::world::TEST_TIMEOUT,
         max_bytes: 1000,

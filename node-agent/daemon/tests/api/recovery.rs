@@ -64,7 +64,7 @@ fn walk(dir: &Path) -> Vec<PathBuf> {
 
 pub async fn get_self_status(client: &Arc<ClientConfig>, node: &Node) -> Result<u16, HttpError> {
     let url = format!("https://{}/v1/self", node.address);
-    let quick = HttpRequestOptions { method: "GET", body: None, timeout: TEST_TIMEOUT, max_bytes: 1000 };
+    let quick = HttpRequestOptions { body: None, timeout: TEST_TIMEOUT, max_bytes: 1000 };
     request(Some(client), &url, quick).await.map(|response| response.status)
 }
 

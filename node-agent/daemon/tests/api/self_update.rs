@@ -16,7 +16,6 @@ fn action_executor(node: &Node) -> ActionExecutor {
     ActionExecutor {
         paths: Paths::new(node.ctx.identity.root.clone()),
         context: node.ctx.clone(),
-        tls: node.tls.clone(),
         systemd: castrum_agent::host::systemd::Systemd::default(),
     }
 }
