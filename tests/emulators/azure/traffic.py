@@ -125,13 +125,3 @@ class Traffic:
         # The cloud controller manager writes the resource group's name in lower case.
         machines = f"{SUBSCRIPTION}/resourceGroups/{GROUP.split('/')[-1].lower()}/providers/Microsoft.Compute/virtualMachines"
         return {machine.name: f"azure://{machines}/{machine.name}" for machine in self.created("virtualMachines")}
-
-    def test_close_port(self, protocol, port):
-        for group in self.created("networkSecurityGroups"):
-            for rule in list(group.properties["securityRules"]):
-                ports = rule["properties"]["destinationPortRanges"]
-                if rule["properties"]["protocol"].lower() == protocol and str(port) in ports:
-                    ports.remove(str(port))
-                    if not ports:
-                        group.properties["securityRules"].remove(rule)
-            self.store.save(group)

@@ -41,7 +41,7 @@ Besides the cloud's API, it serves these endpoints under `/_test/`, each as a PO
     provider-ids()
         Returns the provider ID that the cloud's controllers expect, by Node name.
     close-port(protocol, port)
-        Removes that port from the firewall rules.
+        Removes that port from the firewall rules. Only the emulator of `gcp` needs this.
 
 These endpoints are optional. If one answers with status 501, the test prints `SKIPPED` and omits that assertion.
 

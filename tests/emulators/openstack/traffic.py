@@ -107,9 +107,3 @@ class Traffic:
 
     def test_provider_ids(self):
         return {node: f"openstack:///{server['id']}" for node, server in self.servers().items()}
-
-    def test_close_port(self, protocol, port):
-        for group in self.list("security_groups"):
-            for rule in group["security_group_rules"]:
-                if (rule["direction"], rule["protocol"], rule["port_range_min"]) == ("ingress", protocol, port):
-                    self.cloud.network.delete_security_group_rule(rule["id"])

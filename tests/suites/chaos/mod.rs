@@ -6,13 +6,12 @@
 mod checks;
 mod faults;
 
-use std::env;
 use std::iter::repeat_with;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use castrum_tests::print_uncaptured;
 use castrum_tests::simulation::rng::SeededRng;
+use castrum_tests::{number_from_env, print_uncaptured};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -67,11 +66,6 @@ fn run_faults(world: &TestCluster) {
     for traffic in all_traffic {
         traffic.assert_no_write_lost(world);
     }
-}
-
-fn number_from_env(name: &str) -> Option<u64> {
-    let text = env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|error| panic!("{name}={text} is not a number: {error}")))
 }
 
 fn survive(world: &TestCluster, fault: &Fault) -> Traffic {

@@ -1,4 +1,6 @@
 //! Each cloud's example blueprint runs Kubernetes behind the firewall and the load balancers that its provider created.
+//!
+//! Only `gcp` also goes through faults. `make test-providers` and `make test-openstack` repair a removed rule in each cloud.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -13,55 +15,65 @@ use crate::e2e::recover::{UserSshKey, delete_local_state, recover};
 use crate::kubernetes::http::curl;
 use crate::kubernetes::workloads::{self, CHANGE_TIMEOUT};
 use crate::kubernetes::{apply, await_ready_nodes, printed};
-use crate::world::{SETTLE_TIMEOUT, ok_if, poll_until, run_scenarios, scenario, setup, teardown};
+use crate::world::{SETTLE_TIMEOUT, Scenario, ok_if, poll_until, run_scenarios, scenario, setup, teardown};
 
 #[test]
 fn aws_example_serves_an_app() {
-    assert_example_serves_an_app(Cloud::Aws);
+    run_example(&BootedCloud::start(Cloud::Aws), &[]);
 }
 
 #[test]
 fn gcp_example_serves_an_app() {
-    assert_example_serves_an_app(Cloud::Gcp);
+    let cloud = BootedCloud::start(Cloud::Gcp);
+    let key = UserSshKey::new();
+    cloud.world.set("access.authorizedKeys", json!([key.public]));
+
+    run_example(
+        &cloud,
+        &[
+            scenario("without the HTTP rule", &|_| app_needs_rule(&cloud, "tcp", 80)),
+            scenario("without the overlay rule", &|_| app_needs_rule(&cloud, "udp", 8472)),
+            scenario("recover", &|_| recover_through_the_master(&cloud, &key)),
+        ],
+    );
 }
 
 #[test]
 fn azure_example_serves_an_app() {
-    assert_example_serves_an_app(Cloud::Azure);
+    run_example(&BootedCloud::start(Cloud::Azure), &[]);
 }
 
 #[test]
 fn openstack_example_serves_an_app() {
-    assert_example_serves_an_app(Cloud::OpenStack);
+    run_example(&BootedCloud::start(Cloud::OpenStack), &[]);
 }
 
-fn assert_example_serves_an_app(cloud: Cloud) {
-    let cloud = BootedCloud::start(cloud);
-    let world = &cloud.world;
+/// Boots the example and checks its network. `faults` run before the cluster is destroyed.
+fn run_example(cloud: &BootedCloud, faults: &[Scenario]) {
     let before = cloud.inventory();
-    let key = UserSshKey::new();
-    world.set("access.authorizedKeys", json!([key.public]));
 
     run_scenarios(
         cloud.account.cloud.name(),
-        world,
+        &cloud.world,
         &[
-            setup("download", &|_| cloud.fill_cache()),
-            setup("apply", &apply),
-            setup("app", &|_| deploy_app(&cloud)),
-            scenario("Service and DNS", &|world| workloads::assert_service_answers(world, "client")),
-            scenario("kubectl", &|_| kubectl_uses_the_balancer(&cloud)),
-            scenario("closed ports", &|_| other_ports_are_closed(&cloud)),
-            scenario("outbound", &|_| private_agent_reaches_the_internet(&cloud)),
-            scenario("Nodes", &|_| nodes_match_their_instances(&cloud)),
-            scenario("without the HTTP rule", &|_| app_needs_rule(&cloud, "tcp", 80)),
-            scenario("without the overlay rule", &|_| app_needs_rule(&cloud, "udp", 8472)),
-            scenario("recover", &|_| recover_through_the_master(&cloud, &key)),
-            teardown("destroy", &|world| {
+            [
+                setup("download", &|_| cloud.fill_cache()),
+                setup("apply", &apply),
+                setup("app", &|_| deploy_app(cloud)),
+                scenario("Service and DNS", &|world| workloads::assert_service_answers(world, "client")),
+                scenario("kubectl", &|_| kubectl_uses_the_balancer(cloud)),
+                scenario("closed ports", &|_| other_ports_are_closed(cloud)),
+                scenario("outbound", &|_| private_agent_reaches_the_internet(cloud)),
+                scenario("Nodes", &|_| nodes_match_their_instances(cloud)),
+            ]
+            .as_slice(),
+            faults,
+            &[teardown("destroy", &|world| {
                 world.destroy_ok();
                 cloud.inventory().assert_eq(&before, "after `destroy`");
-            }),
-        ],
+            })],
+        ]
+        .concat(),
     );
 }
 

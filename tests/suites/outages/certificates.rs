@@ -5,7 +5,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use castrum_tests::print_uncaptured;
+use castrum_tests::{number_from_env, print_uncaptured};
 use serde_json::json;
 
 use super::client::Client;
@@ -14,10 +14,10 @@ use crate::kubernetes::workloads;
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, teardown};
 
 const LIFETIME: Duration = Duration::from_mins(8);
-/// Every certificate from the start expires within one lifetime. A process that still uses one then has two minutes to fail.
-const OBSERVATION: Duration = LIFETIME.saturating_add(Duration::from_mins(2));
-/// Nodes renew every two minutes, so the API serves this many certificates during the observation.
-const MIN_CERTIFICATES: usize = 5;
+/// Every certificate from the start expires within one lifetime. A process that still uses one then has this long to fail.
+const GRACE: Duration = Duration::from_mins(2);
+/// Nodes renew this often, so the API serves a new certificate in each such period of the observation.
+const RENEWAL_INTERVAL: Duration = Duration::from_mins(2);
 /// Fewer requests cannot show a failure rate of 0.1 %.
 const MIN_REQUESTS: usize = 1000;
 const API_PORT: u16 = 6443;
@@ -38,6 +38,10 @@ fn certificates_renew_themselves() {
 }
 
 fn lifetime_passes_unnoticed(world: &TestCluster) {
+    let lifetimes = number_from_env("CASTRUM_LIFETIMES").unwrap_or(1);
+    let observation = Duration::from_secs(lifetimes * LIFETIME.as_secs()) + GRACE;
+    let min_certificates = observation.as_secs() / RENEWAL_INTERVAL.as_secs();
+
     let containers = app_containers(world);
     let units = invocations(world);
     database::start_writer(world);
@@ -45,7 +49,7 @@ fn lifetime_passes_unnoticed(world: &TestCluster) {
 
     let started = Instant::now();
     let mut served = BTreeSet::new();
-    while started.elapsed() < OBSERVATION {
+    while started.elapsed() < observation {
         served.extend(served_certificate(world, "masters-1", API_PORT));
         sleep(Duration::from_secs(30));
     }
@@ -59,7 +63,7 @@ fn lifetime_passes_unnoticed(world: &TestCluster) {
     workloads::assert_service_answers(world, "after-renewals");
     await_healthy(world);
 
-    assert!(served.len() >= MIN_CERTIFICATES, "the API served {} certificates", served.len());
+    assert!(served.len() as u64 >= min_certificates, "the API served {} certificates", served.len());
     assert_eq!(invocations(world), units);
     for requests in [&traffic.api, &traffic.app, &inserts] {
         assert!(requests.total >= MIN_REQUESTS, "{requests:?}");

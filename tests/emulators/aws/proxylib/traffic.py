@@ -138,8 +138,3 @@ class Traffic:
             tags["castrum-resource"].rpartition("/")[2]: f"aws:///{one['placement']['availabilityZone']}/{key}"
             for _, key, tags, one in self.owned("instance")
         }
-
-    def test_close_port(self, protocol, port):
-        for rule in self.ec2("DescribeSecurityGroupRules")["securityGroupRuleSet"]:
-            if (rule["isEgress"], rule["ipProtocol"], rule.get("fromPort")) == ("false", protocol, str(port)):
-                self.ec2("RevokeSecurityGroupIngress", GroupId=rule["groupId"], **{"SecurityGroupRuleId.1": rule["securityGroupRuleId"]})
