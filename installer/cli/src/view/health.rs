@@ -128,18 +128,15 @@ impl<'a> NodeSummary<'a> {
 
 /// The first failure and the longest wait of each node.
 struct ByNode<'a> {
-    failures: BTreeMap<NodeName, &'a PlanFailure>,
+    failures: HashMap<NodeName, &'a PlanFailure>,
     waits: HashMap<&'a str, &'a Blocked>,
 }
 
 impl<'a> ByNode<'a> {
     fn new(cluster: &ClusterView<'a>) -> Self {
-        let mut failures = BTreeMap::new();
-        for failure in &cluster.plan.failures {
-            if let Some(node) = failure.subject.node() {
-                failures.entry(node).or_insert(failure);
-            }
-        }
+        let failures =
+            cluster.plan.failures.iter().filter_map(|failure| Some((failure.subject.node()?, failure)));
+        let failures = failures.into_grouping_map().reduce(|first, _, _| first);
 
         let waits = cluster.plan.blocked.iter().filter_map(|wait| Some((wait.node.as_ref()?.as_str(), wait)));
         Self { failures, waits: waits.into_grouping_map().min_by_key(|_, wait| wait.since) }

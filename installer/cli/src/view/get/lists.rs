@@ -6,6 +6,7 @@ use castrum_config::blueprint::NodeKind;
 use castrum_model::names::{ComponentName, ResourcePath, Timestamp};
 use castrum_model::resource::ObservedResource;
 use castrum_planner::desired::DesiredNode;
+use itertools::Itertools;
 
 use super::Filter;
 use crate::view::health::{self, NodeSummary};
@@ -105,13 +106,9 @@ fn runs_on_any(kinds: &BTreeSet<NodeKind>, cluster: &ClusterView<'_>, name: &Com
 
 pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::Wave<'a>> {
     let kinds = filter.kinds(cluster);
-    let mut waves: BTreeMap<u32, Vec<&ComponentName>> = BTreeMap::new();
-    for name in in_order(cluster) {
-        if runs_on_any(&kinds, cluster, name) {
-            waves.entry(wave(cluster, name)).or_default().push(name);
-        }
-    }
-    let items = waves.into_iter().map(|(wave, components)| {
+    let names = in_order(cluster).into_iter().filter(|name| runs_on_any(&kinds, cluster, name));
+    let waves = names.into_group_map_by(|name| wave(cluster, name));
+    let items = waves.into_iter().sorted().map(|(wave, components)| {
         let definitions = components.iter().filter_map(|name| cluster.stack.components.get(*name));
         let requires: BTreeSet<_> = definitions.flat_map(|component| &component.requires).collect();
         json::Wave { wave, components, requires: requires.iter().map(ToString::to_string).collect() }
