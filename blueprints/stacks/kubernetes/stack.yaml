@@ -31,6 +31,7 @@ packages:
   coredns:
     file: coredns-1.8.4-ha8f183a_0.tar.bz2
     sha256: c08a38880c25d4e5ac2be81f308530d3be55a25b7ee6cbeea67552a449273c7e
+  # No node has crane. `castrum bundle create` downloads images with it.
   crane:
     file: crane-0.21.6-hfc2019e_0.conda
     sha256: 9ea6c7b64f5599813539a0c28f8a1359efe8fc05ac32fdc30793e0d5927d6ae9

@@ -255,7 +255,8 @@ fn upgrade_finds_patch_releases_of_every_project_that_the_blueprint_does_not_fix
     project.expect("apply --yes", 0, "");
 
     let mut newest = Vec::new();
-    for (name, upstream) in &project.stack.upstream.projects {
+    // Only the CLI runs crane, so the lock file does not pin it.
+    for (name, upstream) in project.stack.upstream.projects.iter().filter(|(name, _)| *name != "crane") {
         let Some(mut release) = upstream.version.as_deref().and_then(release_of) else { continue };
         // One number is skipped.
         for step in [1, 2] {

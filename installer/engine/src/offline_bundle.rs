@@ -33,9 +33,10 @@ use serde::Serialize;
 
 use crate::access::context::ClusterAccess as _;
 use crate::access::environment::cache;
+use crate::access::image_archive::read_image;
 use crate::notifier::Notifier;
 use crate::software::Software;
-use crate::software::registry::{ArchiveFile, RegistryImage, push_missing};
+use crate::software::registry::{RegistryImage, push_missing};
 
 pub use create::create_bundle;
 pub use file::BundleIndex;
@@ -204,8 +205,8 @@ impl OfflineBundle {
         let images = self.images.iter().map(|(reference, image)| {
             let (name, tag) = reference.on_masters();
             let path = cache.blob_path(&image.archive);
-            let archive = Box::pin(async move { Ok(Box::new(path) as ArchiveFile) });
-            RegistryImage { name, tag, digest: image.digest.clone(), archive }
+            let parts = Box::pin(async move { read_image(&path).await });
+            RegistryImage { name, tag, digest: image.digest.clone(), parts }
         });
         push_missing(context, notifier, images.collect(), events).await
     }

@@ -1,11 +1,14 @@
 //! Creates Kubernetes clusters, and runs kubectl on them.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use castrum_artifacts::Cache;
+use castrum_artifacts::{Cache, conda_program};
 use castrum_config::blueprint::StackConfig;
+use castrum_config::stack::Stack;
+use castrum_config::stacks;
 use castrum_software::helm;
 use serde_json::{Value, json};
 
@@ -15,6 +18,14 @@ use super::{RunOutput, RunningProcess, TestCluster, block_on, poll_until, projec
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(40);
 /// Timeout for the cluster to act on an API object.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_mins(8);
+
+/// The path of the stack's build of crane, which is downloaded on first use.
+pub fn crane() -> PathBuf {
+    let cache = Cache::open(Cache::default_root()).expect("the cache");
+    let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("a valid stack");
+    let package = stack.conda_package(&stack.version, "crane").expect("the stack has crane");
+    block_on(conda_program(&cache, None, package, "bin/crane")).expect("crane")
+}
 
 impl TestCluster {
     /// Creates a project directory for the default stack. The blueprint is JSON, so that `set` can edit it.

@@ -29,7 +29,7 @@ use castrum_model::names::ClusterId;
 pub use existing_hosts::ExistingHosts;
 pub use faults::Partition;
 pub use journal::{FollowedRun, Journal, is_component_phase, is_event, is_node_event, is_step_event};
-pub use kubernetes::SETTLE_TIMEOUT;
+pub use kubernetes::{SETTLE_TIMEOUT, crane};
 pub use monitor::AvailabilityMonitor;
 pub use process::{RunOutput, RunningProcess, ok_if, poll_fast_until, poll_until, shell};
 pub use scenarios::{Scenario, run_scenarios, scenario, setup, teardown};

@@ -1,17 +1,20 @@
-//! `castrum/registry`: push and pull with crane, which the masters have.
+//! `castrum/registry`: push and pull with crane.
+
+use std::fs;
 
 use serde_json::json;
 
 use super::{back_up_and_verify, cluster_ip, install, kill_pod, secret_value};
-use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
+use crate::world::{SETTLE_TIMEOUT, TestCluster, crane, poll_until};
 
 pub(super) fn registry(world: &TestCluster) {
     // The client runs on a node.
+    fs::copy(crane(), world.root("masters-1").join("crane")).expect("a copy");
     install(world, json!({ "artifacts": { "chart": "castrum/registry", "values": { "allowFrom": ["*"] } } }));
     let host = format!("{}:5000", cluster_ip(world, "artifacts"));
     let run = |script: &str| {
         let prelude = "mkdir -p /tmp/crane && cd /tmp/crane && export DOCKER_CONFIG=$PWD \
-            && crane() { /opt/castrum/active/crane/store/bin/crane --insecure \"$@\"; }";
+            && crane() { /crane --insecure \"$@\"; }";
         world.exec("masters-1", &format!("{prelude} && {script}"))
     };
     let await_refusal = || {

@@ -264,9 +264,12 @@ fn images_are_limited_listed_and_deleted(world: &TestCluster) {
     assert_eq!(listed().matches("team/test:1").count(), 1);
     assert_refused(world, &["image", "delete", "team/test:1", "--yes"], "Deployment default/user uses");
 
-    // The limit has room for the archive, but not beside the stored image.
-    let size = fs::metadata(world.dir().join("image.tar")).expect("the archive").len();
+    // The limit has room for the image, but not twice. Its configuration and its tag count as 256 KiB each.
+    let images: Value =
+        serde_json::from_str(&world.run_ok(&["image", "list", "--output=json"]).stdout).expect("JSON");
+    let size = images["items"][0]["bytes"].as_u64().expect("a size") + (600 << 10);
     world.set("stack.settings.registry.maxSizeMiB", json!(size.div_ceil(1 << 20)));
+    apply(world);
     let push = ["image", "push", "image.tar", "other"];
     assert_refused(world, &push, "raise `stack.settings.registry.maxSizeMiB`");
     world.kubectl_line("delete deployment/user");

@@ -1,13 +1,14 @@
 //! Outbound access of `local` nodes, in a testbed that has no route out.
 
 use std::fs;
+use std::path::Path;
 
 use castrum_tests::testbed::Testbed;
 use serde_json::json;
 
 use crate::kubernetes::apply;
 use crate::kubernetes::workloads::{job, run_job};
-use crate::world::{TestCluster, run_scenarios, scenario, setup, teardown};
+use crate::world::{TestCluster, crane, run_scenarios, scenario, setup, teardown};
 
 /// The namespace `neighbor` plays the internet: it has the testbed's DNS server, a registry and a metadata address. It has no
 /// route to the nodes, so it can answer them only through NAT. The testbed drops packets as Docker and ufw do.
@@ -34,6 +35,7 @@ fn pod_pulls_its_image_through_nat_beside_a_firewall() {
     world
         .set("stack.settings.registry-mirror.mirrors", json!({ "docker.io": ["http://registry.test:5000"] }));
     world.fill_caches();
+    let crane = crane();
     testbed.shell(SET_UP);
 
     run_scenarios(
@@ -44,7 +46,7 @@ fn pod_pulls_its_image_through_nat_beside_a_firewall() {
             scenario("second apply", &TestCluster::assert_converged),
             scenario("forwarding", &|_| host_does_not_route_for_its_neighbors(&testbed)),
             scenario("idle nodes", &|_| idle_nodes_send_nothing(&testbed)),
-            scenario("image", &|world| pod_pulls_its_image(world, &testbed)),
+            scenario("image", &|world| pod_pulls_its_image(world, &testbed, &crane)),
             scenario("metadata", &|world| metadata_address_is_closed(world, &testbed)),
             scenario("new resolver", &|world| nodes_follow_the_host_to_another_network(world, &testbed)),
             teardown("destroy", &|world| destroy_restores_the_firewall(world, &testbed)),
@@ -65,13 +67,11 @@ fn idle_nodes_send_nothing(testbed: &Testbed) {
     assert_eq!(testbed.shell("awk '/query/ { print $6 }' logs/dns.log | sort -u"), ".");
 }
 
-fn pod_pulls_its_image(world: &TestCluster, testbed: &Testbed) {
+fn pod_pulls_its_image(world: &TestCluster, testbed: &Testbed, crane: &Path) {
     testbed.shell(include_str!("../kubernetes/image.sh"));
     fs::copy(testbed.dir.join("image.tar"), world.root("masters-1").join("image.tar")).expect("a copy");
-    world.exec(
-        "masters-1",
-        "/opt/castrum/active/crane/store/bin/crane push --insecure /image.tar registry.test:5000/library/web",
-    );
+    fs::copy(crane, world.root("masters-1").join("crane")).expect("a copy");
+    world.exec("masters-1", "/crane push --insecure /image.tar registry.test:5000/library/web");
     let log = run_job(world, &job("pulled", "web", "busybox wget -qO- registry.test:5000/v2/_catalog"));
     assert!(log.contains("library/web"), "{log}");
     assert_ne!(packets_sent(testbed), "0");

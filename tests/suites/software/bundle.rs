@@ -6,16 +6,14 @@ use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use castrum_artifacts::{Cache, conda_program};
+use castrum_artifacts::Cache;
 use castrum_config::blueprint::StackConfig;
-use castrum_config::stack::Stack;
-use castrum_config::stacks;
 use castrum_software::helm;
 use serde_json::{Value, json};
 
 use super::printed;
 use crate::world::{
-    APPLY_TIMEOUT, RunningProcess, Scenario, TestCluster, block_on, ok_if, poll_until, run_scenarios,
+    APPLY_TIMEOUT, RunningProcess, Scenario, TestCluster, block_on, crane, ok_if, poll_until, run_scenarios,
     scenario, setup, teardown,
 };
 
@@ -94,9 +92,7 @@ fn create_bundle(world: &TestCluster) {
 /// Starts a registry on the loopback interface with an image and a chart. Returns its process and address.
 fn start_registry(world: &TestCluster) -> (RunningProcess, String) {
     let cache = Cache::open(Cache::default_root()).expect("the cache");
-    let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("a valid stack");
-    let package = stack.conda_package(&stack.version, "crane").expect("the stack has crane");
-    let crane = block_on(conda_program(&cache, None, package, "bin/crane")).expect("crane");
+    let crane = crane();
     let helm = block_on(helm::program(&cache, &StackConfig::default())).expect("Helm");
     let address =
         TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").to_string();

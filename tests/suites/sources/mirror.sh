@@ -38,9 +38,6 @@ publish cni-plugins-linux-amd64-v1.10.0.tgz{,.sha256} -C "$usr/lib/cni" .
 enter coredns/v1.15.0
 publish coredns_1.15.0_linux_amd64.tgz{,.sha256} -C "$(directory_of coredns)" coredns
 
-enter crane/v0.21.6
-publish go-containerregistry_Linux_x86_64.tar.gz checksums.txt -C "$(directory_of crane)" crane
-
 enter traefik/v3.7.23
 publish traefik_v3.7.23_{linux_amd64.tar.gz,checksums.txt} -C "$(directory_of traefik)" traefik
 

@@ -1,7 +1,6 @@
 //! A kubeconfig is enough to push an image and to see why it does not run. RBAC decides, and removal revokes a token.
 
 use std::fs;
-use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -9,7 +8,7 @@ use serde_json::{Value, json};
 use super::{TIMEOUT, User};
 use crate::kubernetes::http::{Response, curl, curl_from, kubeconfig_pem};
 use crate::kubernetes::workloads::{SYSTEM_IMAGE, job};
-use crate::world::{RunOutput, RunningProcess, Scenario, TestCluster, poll_until, scenario, shell};
+use crate::world::{RunOutput, RunningProcess, Scenario, TestCluster, crane, poll_until, scenario, shell};
 
 /// The exit codes of `castrum` for a missing permission, and for unhealthy software.
 const NOT_PERMITTED: i32 = 11;
@@ -76,7 +75,7 @@ impl<'a> Builder<'a> {
 
         let mut command = Command::new("sh");
         command.args(["-euc", &format!("{login} >&2; {script}")]).current_dir(home);
-        command.env("CRANE", crane(self.user.world)).env("REGISTRY", &self.registry).env("NO_PROXY", "*");
+        command.env("CRANE", crane()).env("REGISTRY", &self.registry).env("NO_PROXY", "*");
         command.env("DOCKER_CONFIG", home).env("REGISTRY_AUTH_FILE", home.join("config.json"));
         command.env("SSL_CERT_FILE", home.join("certs/ca.crt"));
         RunningProcess::start(command, home).wait(TIMEOUT)
@@ -132,12 +131,6 @@ impl<'a> Builder<'a> {
         assert_eq!(self.user.kubectl("logs job/pushed"), "from the pushed image\n");
         self.user.kubectl("delete job/pushed --cascade=foreground");
     }
-}
-
-/// The program that the master has.
-fn crane(world: &TestCluster) -> PathBuf {
-    let path = world.exec("masters-1", "realpath --relative-to=/ /opt/castrum/active/crane/store/bin/crane");
-    world.root("masters-1").join(path.trim())
 }
 
 fn pushed_image_runs(world: &TestCluster) {

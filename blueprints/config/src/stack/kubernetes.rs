@@ -21,7 +21,6 @@ pub enum KubernetesComponent {
     Alertmanager,
     Backup,
     CastrumKube,
-    Crane,
     IngressGateway,
     IngressKeepalived,
     Keepalived,
@@ -122,11 +121,6 @@ impl KubernetesStack<'_> {
         let namespaces =
             roles.filter_map(|role| role["namespace"].as_str()).unique().map(str::to_owned).collect();
         Some(DeclaredUser { account: object_name(user), groups, namespaces })
-    }
-
-    /// The disk space for images on each master.
-    pub fn registry_size_mib(self, config: &StackConfig) -> u64 {
-        self.setting(config, KubernetesComponent::Registry, "maxSizeMiB").unwrap_or_default()
     }
 
     /// The registries whose images the nodes look for on the masters.

@@ -8,6 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use castrum_model::names::Digest;
+use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use ring::digest::{Context, SHA256};
@@ -23,12 +24,18 @@ const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const ZSTD_MAGIC: [u8; 2] = [0x28, 0xb5];
 
-/// The parts of an image, in the order in which a registry needs them.
+/// The parts of an image, in the order in which a registry needs them. They stay readable if the archive is deleted.
 pub(crate) struct ImageParts {
     pub(crate) blobs: Vec<Blob>,
     /// The entries of `root`, if that is an index.
     pub(crate) entries: Vec<Manifest>,
     pub(crate) root: Manifest,
+}
+
+impl ImageParts {
+    pub(crate) fn digest(&self) -> Digest {
+        Digest::of(&self.root.bytes)
+    }
 }
 
 pub(crate) struct Manifest {
@@ -135,8 +142,16 @@ struct Archive {
     links: BTreeMap<PathBuf, PathBuf>,
 }
 
-/// Reads the output of `docker save`, or an OCI archive. Blocks while it compresses layers.
-pub(crate) fn read_image(path: &Path) -> io::Result<ImageParts> {
+/// Reads the output of `docker save`, or an OCI archive.
+pub(crate) async fn read_image(path: &Path) -> Result<ImageParts, Error> {
+    let archive = path.to_owned();
+    let parts =
+        tokio::task::spawn_blocking(move || read_parts(&archive)).await.with_class(ErrorClass::Other)?;
+    parts.map_err(|error| Error::usage(format!("cannot read the image in `{}`: {error}", path.display())))
+}
+
+/// Blocks while it compresses and hashes layers.
+fn read_parts(path: &Path) -> io::Result<ImageParts> {
     let unknown =
         || io::Error::other("it is neither the uncompressed output of `docker save` nor an OCI archive");
     let archive = Archive::index(File::open(path)?).map_err(|_| unknown())?;

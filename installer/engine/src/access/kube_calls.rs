@@ -1,13 +1,9 @@
-//! The calls to `castrum-kube` and the registry on a master. They use SSH, because they need the master's files and keys.
+//! The calls to `castrum-kube` on a master. They use SSH, because they need the master's files and keys.
 //!
 //! A plan makes some of them before the masters are upgraded, so each must also work with the previous release.
 
-use std::collections::BTreeSet;
-use std::path::Path;
-
 use castrum_backup::remote::WINDOW_BYTES;
 use castrum_config::stack::KubernetesComponent;
-use castrum_kube_api::images::StoredImage;
 use castrum_kube_api::logs::{LogList, LogQuery};
 use castrum_kube_api::requests::StorageQuery;
 use castrum_model::manifest::ACTIVE_DIR;
@@ -21,8 +17,6 @@ use castrum_transport::{Chunk, Session, Stdin, command_line};
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
-
-const REGISTRY_SCRIPT: &str = include_str!("kube_calls/registry.sh");
 
 /// A request that a component of the Kubernetes stack answers.
 pub(crate) trait KubeCall {
@@ -72,91 +66,6 @@ impl KubeCall for LogQuery {
     }
 }
 
-/// Lists all pushes.
-pub(crate) struct ListImages;
-
-impl KubeCall for ListImages {
-    type Response = Vec<StoredImage>;
-    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
-
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<Vec<StoredImage>, Error> {
-        parse(&registry(master, "list", &[], ().into()).await?)
-    }
-}
-
-/// Selects the references, each `NAME:TAG@sha256:DIGEST`, whose tag is missing or has another digest.
-pub(crate) struct MissingImages(pub(crate) Vec<String>);
-
-impl KubeCall for MissingImages {
-    type Response = BTreeSet<String>;
-    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
-
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<BTreeSet<String>, Error> {
-        let lines: String = self.0.iter().flat_map(|reference| [reference.as_str(), "\n"]).collect();
-        let missing = registry(master, "missing", &[], lines.as_str().into()).await?;
-        Ok(missing.lines().map(str::to_owned).collect())
-    }
-}
-
-/// Stores an image, and returns its digest as `sha256:DIGEST`.
-pub(crate) struct PushImage<'a> {
-    /// The output of `docker save`, or an OCI archive.
-    pub(crate) archive: &'a Path,
-    pub(crate) name: &'a str,
-    pub(crate) tag: &'a str,
-    /// Identifies the push on all masters.
-    pub(crate) time: jiff::Timestamp,
-    pub(crate) registry_size_mib: u64,
-}
-
-impl KubeCall for PushImage<'_> {
-    type Response = String;
-    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
-
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<String, Error> {
-        let failed = |error| Error::other(format!("failed to open `{}`: {error}", self.archive.display()));
-        let archive = tokio::fs::File::open(self.archive).await.map_err(failed)?;
-
-        let variables = [
-            ("NAME", self.name),
-            ("TAG", self.tag),
-            ("PUSHED", &self.time.as_millisecond().to_string()),
-            ("MAX_SIZE_MIB", &self.registry_size_mib.to_string()),
-            ("CRANE", &program(KubernetesComponent::Crane, "bin/crane")),
-        ];
-        let digest = registry(master, "push", &variables, Stdin::reader(archive)).await?;
-        Ok(clean(digest.trim()))
-    }
-}
-
-/// Deletes a push and the earlier pushes of its tag, and frees their space.
-pub(crate) struct DeleteImage<'a>(pub(crate) &'a StoredImage);
-
-impl KubeCall for DeleteImage<'_> {
-    type Response = ();
-    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
-
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<(), Error> {
-        let StoredImage { name, tag, pushed, .. } = self.0;
-        let variables = [("NAME", name.as_str()), ("TAG", tag), ("PUSHED", &pushed.to_string())];
-        registry(master, "delete", &variables, ().into()).await.map(drop)
-    }
-}
-
-async fn registry(
-    master: &ScriptRunner<'_>,
-    operation: &'static str,
-    arguments: &[(&str, &str)],
-    input: Stdin,
-) -> Result<String, Error> {
-    let common = [
-        ("OPERATION", operation),
-        ("CASTRUM_KUBE", &castrum_kube()),
-        ("REGISTRY", &program(KubernetesComponent::Registry, "usr/bin/docker-registry")),
-    ];
-    Ok(master.run(operation, REGISTRY_SCRIPT, &[&common, arguments].concat(), input).await?)
-}
-
 /// Returns a stream to the standard input and output of `castrum-kube backup SUBCOMMAND`, and the future that runs the
 /// command. There is no idle timeout, because a job may wait for others.
 pub(crate) fn pipe_backup_command(
@@ -199,11 +108,7 @@ pub(crate) fn pipe_backup_command(
 }
 
 fn castrum_kube() -> String {
-    program(KubernetesComponent::CastrumKube, "bin/castrum-kube")
-}
-
-fn program(component: KubernetesComponent, path: &str) -> String {
-    format!("{ACTIVE_DIR}/{component}/store/{path}")
+    format!("{ACTIVE_DIR}/{}/store/bin/castrum-kube", KubernetesComponent::CastrumKube)
 }
 
 fn parse<T: DeserializeOwned>(response: &str) -> Result<T, Error> {
@@ -211,7 +116,7 @@ fn parse<T: DeserializeOwned>(response: &str) -> Result<T, Error> {
         .map_err(|error| outdated(format!("cannot read the response of castrum-kube: {error}")))
 }
 
-fn outdated(message: String) -> Error {
+pub(super) fn outdated(message: String) -> Error {
     Error::new(ErrorClass::Platform, message)
         .hint("run `castrum apply`, so that the masters run this version of Castrum")
 }

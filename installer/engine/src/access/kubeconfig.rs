@@ -22,6 +22,7 @@ use castrum_project::pin::{Fetcher, PinError};
 use castrum_project::stack_features::require_kubernetes;
 use castrum_reconcile::reach;
 use castrum_software::kubernetes::connection;
+use castrum_state::keyring::ClientIdentity;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::{Project, login_name};
 use futures_util::StreamExt as _;
@@ -73,29 +74,54 @@ pub struct Kubeconfig {
     pub unreachable: Option<Error>,
 }
 
-/// Issues a certificate for an administrator who is named after the local user, and builds a kubeconfig around it.
+/// An administrator's certificate from the CA of the API.
+pub(crate) struct AdminCredential {
+    user: String,
+    issued: ClientIdentity,
+    /// The CA certificates, in PEM.
+    pub(super) ca: String,
+    /// The certificate followed by its key, in PEM.
+    pub(super) identity: Zeroizing<String>,
+}
+
+impl AdminCredential {
+    /// The administrator is named after the local user. `ttl` is in seconds.
+    pub(crate) fn issue(
+        context: &Context,
+        record: &ClusterRecord,
+        groups: BTreeSet<String>,
+        ttl: u32,
+    ) -> Result<Self, Error> {
+        let user = format!("castrum:admin:{}", admin_name(context, record));
+        let request = CertificateRequest {
+            authority: KubernetesStack::API_AUTHORITY.to_owned(),
+            common_name: user.clone(),
+            organizations: groups,
+            usages: BTreeSet::from([CertificateUsage::Client]),
+            names: BTreeSet::new(),
+            long_lived: false,
+        };
+
+        let keyring = issuing_keyring(&context.project, record)?;
+        let issued = keyring.issue_user(&request, ttl, unix_seconds()).with_class(ErrorClass::Other)?;
+        let ca = keyring.trust_bundle(KubernetesStack::API_AUTHORITY).with_class(ErrorClass::Other)?;
+        let identity =
+            Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
+        Ok(Self { user, issued, ca, identity })
+    }
+}
+
+/// Issues a certificate for an administrator, and builds a kubeconfig around it.
 pub async fn issue_kubeconfig(
     context: &Context,
     options: KubeconfigOptions<'_>,
 ) -> Result<Kubeconfig, Error> {
     require_kubernetes(&context.stack)?;
     let record = context.existing_record()?;
-    let user = format!("castrum:admin:{}", admin_name(context, &record));
     let groups = BTreeSet::from([KubernetesStack::ADMIN_GROUP.to_owned()]);
+    let AdminCredential { user, issued, ca, identity } =
+        AdminCredential::issue(context, &record, groups.clone(), options.ttl)?;
 
-    let keyring = issuing_keyring(&context.project, &record)?;
-    let request = CertificateRequest {
-        authority: KubernetesStack::API_AUTHORITY.to_owned(),
-        common_name: user.clone(),
-        organizations: groups.clone(),
-        usages: BTreeSet::from([CertificateUsage::Client]),
-        names: BTreeSet::new(),
-        long_lived: false,
-    };
-    let issued = keyring.issue_user(&request, options.ttl, unix_seconds());
-    let issued = issued.with_class(ErrorClass::Other)?;
-    let ca = keyring.trust_bundle(KubernetesStack::API_AUTHORITY).with_class(ErrorClass::Other)?;
-    let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
     let (server, unreachable) = if let Some(server) = options.server {
         (server.to_owned(), None)
     } else {

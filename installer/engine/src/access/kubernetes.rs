@@ -30,7 +30,7 @@ use super::node::NodeAccess;
 use super::tunnel::LocalForward;
 
 /// The lifetime of the administrator's certificate in seconds. It exists only in memory.
-const CERTIFICATE_TTL: u32 = 6 * 3600;
+pub(crate) const CERTIFICATE_TTL: u32 = 6 * 3600;
 
 /// The file in the work directory with the releases of a simulated cluster.
 pub(crate) const SIMULATED_RELEASES_FILE: &str = "releases.json";

@@ -21,7 +21,7 @@ use crate::notifier::Notifier;
 /// One SSH session to each reachable master, for any number of commands.
 pub(crate) struct Masters<'a> {
     notifier: &'a dyn Notifier,
-    sessions: BTreeMap<NodeName, Session>,
+    pub(crate) sessions: BTreeMap<NodeName, Session>,
 }
 
 impl<'a> Masters<'a> {
@@ -33,15 +33,10 @@ impl<'a> Masters<'a> {
         Ok(Self { notifier, sessions })
     }
 
-    /// Sends `call` to the masters that `is_chosen` selects. Warns about those on which it fails, and fails if none answers.
-    pub(crate) async fn call<C: KubeCall>(
-        &self,
-        is_chosen: impl Fn(&NodeName) -> bool,
-        call: &C,
-    ) -> Result<BTreeMap<NodeName, C::Response>, Error> {
+    /// Sends `call` to every master. Warns about those on which it fails, and fails if none answers.
+    pub(crate) async fn call<C: KubeCall>(&self, call: &C) -> Result<BTreeMap<NodeName, C::Response>, Error> {
         let component = &C::COMPONENT.name();
-        let chosen = self.sessions.iter().filter(|(node, _)| is_chosen(node));
-        let calls = chosen.map(|(node, session)| async move {
+        let calls = self.sessions.iter().map(|(node, session)| async move {
             (node, call.send(&ScriptRunner { session: session.clone(), node, component }).await)
         });
         successes(self.notifier, join_all(calls).await)
@@ -70,7 +65,7 @@ pub(crate) async fn call_any_master<C: KubeCall>(context: &Context, call: &C) ->
 }
 
 /// Returns the successful results, and warns about the others. Fails if all are errors.
-fn successes<T>(
+pub(crate) fn successes<T>(
     notifier: &dyn Notifier,
     results: Vec<(&NodeName, Result<T, Error>)>,
 ) -> Result<BTreeMap<NodeName, T>, Error> {

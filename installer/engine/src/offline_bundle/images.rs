@@ -183,16 +183,16 @@ fn check_registries(platform: PlatformSpec<'_>, references: &BTreeSet<Reference>
     ))
 }
 
-/// The path of the stack's build of crane, which is downloaded on first use.
+/// The path of crane, which is downloaded on first use. It has the stack's version, unless the blueprint names one.
 pub(super) async fn crane(spec: PlatformSpec<'_>, stack_version: &str) -> Result<PathBuf, Error> {
     let config = &spec.blueprint.stack;
     let package = spec.stack.conda_package(stack_version, "crane");
     let package =
         package.ok_or_else(|| Error::other("the stack has no package `crane` to download images with"))?;
     let platform = OperatorPlatform::CURRENT;
-    if !platform.runs_conda_packages()
-        && let Some(version) = package.version("crane")
-    {
+    let named_version = config.component_versions.get("crane").map(String::as_str);
+    let needs_upstream = named_version.is_some() || !platform.runs_conda_packages();
+    if needs_upstream && let Some(version) = named_version.or(package.version("crane")) {
         return Tool::Crane
             .install(&cache()?, version, platform, &config.mirrors)
             .await

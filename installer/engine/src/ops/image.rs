@@ -12,7 +12,7 @@ use castrum_software::kubernetes::inventory::image_users;
 use castrum_software::kubernetes::scope::Scope;
 use castrum_software::recipe::split_image;
 
-use crate::access::image_archive::read_image;
+use crate::access::image_archive::{ImageParts, read_image};
 use crate::access::kubernetes::kubernetes;
 use crate::access::push_port::PushPort;
 use crate::access::user::UserAccess;
@@ -59,7 +59,7 @@ fn is_package_name(name: &str) -> bool {
         && name.chars().all(|char| is_alphanumeric(char) || "+-.".contains(char))
 }
 
-/// Streams `archive` to every reachable master, as the image `NAME[:TAG]`.
+/// Stores `archive` on every reachable master, as the image `NAME[:TAG]`.
 pub async fn push_image(
     context: &Context,
     frontend: &dyn Frontend,
@@ -69,8 +69,9 @@ pub async fn push_image(
     let (name, tag) = parse_push(archive, image)?;
 
     let registry = Registry::connect(context, frontend).await?;
-    approve_push(frontend, name, tag)?;
-    registry.push(|_| true, name, tag, archive).await
+    let parts = approve_push(frontend, archive, name, tag).await?;
+    let masters = registry.push(&parts, name, tag).await?;
+    Ok(PushedImage::new(&parts, name, tag, masters))
 }
 
 /// Uploads `archive` to the push port with a user's credential. That master passes the image on to the others.
@@ -81,19 +82,12 @@ pub async fn push_image_as_user(
     image: &str,
 ) -> Result<PushedImage, Error> {
     let (name, tag) = parse_push(archive, image)?;
-    let port = PushPort::new(access)?;
+    let port = PushPort::of_user(access)?;
     port.check_access(name).await?;
 
-    let parts = read_image(archive).map_err(|error| {
-        Error::usage(format!("cannot read the image in `{}`: {error}", archive.display())).hint(ARCHIVE_HINT)
-    })?;
-    approve_push(frontend, name, tag)?;
-
-    let digest = port.push(parts, name, tag).await?;
-    Ok(PushedImage {
-        reference: format!("{REGISTRY_NAME}/{name}:{tag}@sha256:{digest}"),
-        masters: Vec::new(),
-    })
+    let parts = approve_push(frontend, archive, name, tag).await?;
+    port.push(&parts, name, tag).await?;
+    Ok(PushedImage::new(&parts, name, tag, Vec::new()))
 }
 
 /// Returns the name and the tag of `image`. Fails unless `archive` is a file.
@@ -110,9 +104,17 @@ fn parse_push<'a>(archive: &Path, image: &'a str) -> Result<(&'a str, &'a str), 
     Ok(name_and_tag)
 }
 
-fn approve_push(frontend: &dyn Frontend, name: &str, tag: &str) -> Result<(), Error> {
+/// Reads the archive first, so that a dry run reports an invalid one.
+async fn approve_push(
+    frontend: &dyn Frontend,
+    archive: &Path,
+    name: &str,
+    tag: &str,
+) -> Result<ImageParts, Error> {
+    let parts = read_image(archive).await.map_err(|error| error.hint(ARCHIVE_HINT))?;
     let effect = format!("This stores the image as `{name}:{tag}`, in place of any other with that tag.");
-    approve(frontend, Confirmation::Implied(&effect)).map(drop)
+    approve(frontend, Confirmation::Implied(&effect))?;
+    Ok(parts)
 }
 
 fn parse_image(image: &str) -> Result<(&str, &str), Error> {
@@ -142,7 +144,7 @@ pub async fn list_images(context: &Context, frontend: &dyn Frontend) -> Result<V
 
 /// The images in the user's repositories on one master, sorted.
 pub async fn list_images_as_user(access: &UserAccess) -> Result<Vec<StoredImage>, Error> {
-    Ok(push_history(PushPort::new(access)?.list().await?))
+    Ok(push_history(PushPort::of_user(access)?.list().await?))
 }
 
 /// The arguments of `castrum image delete`.
@@ -181,7 +183,7 @@ pub async fn delete_image_as_user(
     options: ImageDeletion<'_>,
 ) -> Result<Vec<StoredImage>, Error> {
     let (name, tag) = parse_image(options.image)?;
-    let port = PushPort::new(access)?;
+    let port = PushPort::of_user(access)?;
     // No push has the time 0, so this only checks the permission.
     port.delete(name, tag, 0).await?;
 

@@ -1,10 +1,9 @@
 //! Manages the container images in the registries on the masters.
 
-use std::collections::BTreeSet;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::stack::KubernetesComponent;
-use castrum_kube_api::images::StoredImage;
+use castrum_config::stack::{KubernetesComponent, KubernetesStack};
+use castrum_kube_api::images::{KEYRING_GROUP, REGISTRY_NAME, StoredImage};
 use castrum_model::names::{Digest, NodeName};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{StepId, StepReason};
@@ -13,7 +12,7 @@ use castrum_project::error::Error;
 use castrum_project::stack_features::require_component;
 use castrum_software::recipe::{repository_and_tag, split_image};
 use castrum_state::events::Events;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -21,12 +20,12 @@ use serde::Serialize;
 use super::Software;
 use super::images::{ImageBuilder, distinct};
 use crate::access::environment::cache;
-use crate::access::kube_calls::{DeleteImage, ListImages, MissingImages, PushImage};
-use crate::access::master_command::Masters;
+use crate::access::image_archive::{ImageParts, read_image};
+use crate::access::kubeconfig::AdminCredential;
+use crate::access::kubernetes::CERTIFICATE_TTL;
+use crate::access::master_command::{Masters, successes};
+use crate::access::push_port::PushPort;
 use crate::notifier::Notifier;
-
-/// A file with an OCI archive. It may be temporary, and is kept until it is dropped.
-pub(crate) type ArchiveFile = Box<dyn AsRef<Path>>;
 
 /// An image that the cluster's registry must have.
 pub(crate) struct RegistryImage<'a> {
@@ -36,13 +35,7 @@ pub(crate) struct RegistryImage<'a> {
     /// The digest of the image's manifest.
     pub(crate) digest: Digest,
     /// Awaited only if a master lacks the image.
-    pub(crate) archive: LocalBoxFuture<'a, Result<ArchiveFile, Error>>,
-}
-
-impl RegistryImage<'_> {
-    fn reference(&self) -> String {
-        format!("{}:{}@sha256:{}", self.name, self.tag, self.digest)
-    }
+    pub(crate) parts: LocalBoxFuture<'a, Result<ImageParts, Error>>,
 }
 
 /// Pushes the built images of packages to the masters that lack them.
@@ -57,19 +50,19 @@ pub(crate) async fn push_package_images(
         let repository = repository_and_tag(&recipe.name);
         let (name, tag) = split_image(&repository)?;
         let pin = software.pins.images.get(&recipe.name)?;
-        let archive = Box::pin(async move {
+        let parts = Box::pin(async move {
             let archive =
                 ImageBuilder::new(&context.blueprint, &cache()?, events).archive(recipe, pin.clone()).await?;
-            Ok(Box::new(archive) as ArchiveFile)
+            read_image(archive.as_ref()).await
         });
         let digest = pin.digest.clone()?;
-        Some(RegistryImage { name: name.to_owned(), tag: tag.to_owned(), digest, archive })
+        Some(RegistryImage { name: name.to_owned(), tag: tag.to_owned(), digest, parts })
     });
 
     push_missing(context, notifier, built.collect(), events).await
 }
 
-/// Asks each reachable master once which of `images` it lacks, and pushes those.
+/// Asks each reachable master which of `images` it lacks, and pushes those.
 pub(crate) async fn push_missing(
     context: &Context,
     notifier: &dyn Notifier,
@@ -81,74 +74,108 @@ pub(crate) async fn push_missing(
     }
 
     let registry = Registry::connect(context, notifier).await?;
-    let references = images.iter().map(RegistryImage::reference).collect();
-    let missing = registry.masters.call(|_| true, &MissingImages(references)).await?;
+    let missing = registry.on_each_master(|port| missing_images(port, &images)).await?;
 
-    for image in images {
-        let reference = image.reference();
-        let lacks_image = |node: &NodeName| missing.get(node).is_some_and(|list| list.contains(&reference));
-        if !missing.keys().any(lacks_image) {
+    for (index, RegistryImage { name, tag, parts, .. }) in images.into_iter().enumerate() {
+        let masters: Vec<_> = missing.keys().filter(|master| missing[*master].contains(&index)).collect();
+        if masters.is_empty() {
             continue;
         }
 
-        let id = StepId::PushImage { name: format!("{}:{}", image.name, image.tag) };
+        let id = StepId::PushImage { name: format!("{name}:{tag}") };
         events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::ImageNotInRegistry });
-        let archive = image.archive.await?;
-        let pushed = registry.push(lacks_image, &image.name, &image.tag, (*archive).as_ref()).await?;
-        if !pushed.reference.ends_with(&reference) {
-            return Err(Error::other(format!("the registry stored `{reference}` as `{}`", pushed.reference))
-                .hint("check that the stack's version of crane stores a manifest unchanged"));
-        }
-
-        let outcome = format!("stored on {}", pushed.masters.iter().join(", "));
-        events.emit(EventKind::StepDone { id, outcome });
+        let stored = registry.push_to(masters, &parts.await?, &name, &tag).await?;
+        events.emit(EventKind::StepDone { id, outcome: format!("stored on {}", stored.iter().join(", ")) });
     }
     Ok(())
 }
 
-/// The registries of the reachable masters.
+/// The indexes of the images whose tag is missing or has another digest.
+async fn missing_images(port: &PushPort, images: &[RegistryImage<'_>]) -> Result<BTreeSet<usize>, Error> {
+    let mut missing = BTreeSet::new();
+    for (index, image) in images.iter().enumerate() {
+        if !port.has_image(&image.name, &image.tag, &image.digest).await? {
+            missing.insert(index);
+        }
+    }
+    Ok(missing)
+}
+
+/// The registries of the reachable masters. Each operation warns about a master on which it fails, and fails if it
+/// succeeds on none.
 pub(crate) struct Registry<'a> {
-    masters: Masters<'a>,
-    size_mib: u64,
+    notifier: &'a dyn Notifier,
+    ports: BTreeMap<NodeName, PushPort>,
 }
 
 impl<'a> Registry<'a> {
     pub(crate) async fn connect(context: &'a Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
-        let kubernetes = require_component(&context.stack, KubernetesComponent::Registry)?;
+        require_component(&context.stack, KubernetesComponent::Registry)?;
         let masters = Masters::connect(context, notifier).await?;
-        Ok(Self { masters, size_mib: kubernetes.registry_size_mib(&context.blueprint.stack) })
+
+        // A master that is not upgraded yet knows only the administrators' group.
+        let groups = [KEYRING_GROUP, KubernetesStack::ADMIN_GROUP].map(str::to_owned).into();
+        let credential =
+            &AdminCredential::issue(context, &context.existing_record()?, groups, CERTIFICATE_TTL)?;
+        let ports = masters.sessions.iter().map(|(master, session)| async move {
+            (master, PushPort::through_ssh(master, session, credential).await)
+        });
+        let ports = successes(notifier, join_all(ports).await)?;
+        Ok(Self { notifier, ports })
     }
 
     /// The pushes that any master has, sorted.
     pub(crate) async fn list(&self) -> Result<Vec<StoredImage>, Error> {
-        let lists = self.masters.call(|_| true, &ListImages).await?;
+        let lists = self.on_each_master(PushPort::list).await?;
         Ok(push_history(lists.into_values().flatten().collect()))
     }
 
-    /// `is_chosen` must select at least one of the masters.
+    /// Returns the masters that have stored the image.
     pub(crate) async fn push(
         &self,
-        is_chosen: impl Fn(&NodeName) -> bool,
+        image: &ImageParts,
         name: &str,
         tag: &str,
-        archive: &Path,
-    ) -> Result<PushedImage, Error> {
-        let call =
-            PushImage { archive, name, tag, time: jiff::Timestamp::now(), registry_size_mib: self.size_mib };
-        let digests = self.masters.call(is_chosen, &call).await?;
-
-        let digest = digests.values().next().expect("at least one master succeeded");
-        if digests.values().any(|other| other != digest) {
-            return Err(Error::other("the masters computed different digests for the image")
-                .hint("run `castrum apply` so that all masters run the same versions, then push again"));
-        }
-        let reference = format!("registry.castrum.internal/{name}:{tag}@{digest}");
-        Ok(PushedImage { reference, masters: digests.into_keys().collect() })
+    ) -> Result<Vec<NodeName>, Error> {
+        self.push_to(self.ports.keys().collect(), image, name, tag).await
     }
 
-    /// Deletes `last` and the earlier pushes of its tag.
+    /// The first master that accepts the image has the others copy it. Only one that has not done so gets its own upload.
+    async fn push_to(
+        &self,
+        masters: Vec<&NodeName>,
+        image: &ImageParts,
+        name: &str,
+        tag: &str,
+    ) -> Result<Vec<NodeName>, Error> {
+        let digest = image.digest();
+        let mut results = Vec::new();
+        let mut is_accepted = false;
+        for master in masters {
+            let port = &self.ports[master];
+            let is_copied = is_accepted && port.has_image(name, tag, &digest).await.unwrap_or(false);
+            let result = if is_copied { Ok(()) } else { port.push(image, name, tag).await };
+            is_accepted |= result.is_ok();
+            results.push((master, result));
+        }
+        Ok(successes(self.notifier, results)?.into_keys().collect())
+    }
+
+    /// Deletes `last` and the earlier pushes of its tag. The first master usually does so for all.
     pub(crate) async fn delete(&self, last: &StoredImage) -> Result<(), Error> {
-        self.masters.call(|_| true, &DeleteImage(last)).await.map(drop)
+        let mut results = Vec::new();
+        for (master, port) in &self.ports {
+            results.push((master, port.delete(&last.name, &last.tag, last.pushed).await));
+        }
+        successes(self.notifier, results).map(drop)
+    }
+
+    async fn on_each_master<'s, T, F: Future<Output = Result<T, Error>>>(
+        &'s self,
+        request: impl Fn(&'s PushPort) -> F,
+    ) -> Result<BTreeMap<NodeName, T>, Error> {
+        let responses = join_all(self.ports.values().map(request)).await;
+        successes(self.notifier, self.ports.keys().zip(responses).collect())
     }
 }
 
@@ -170,4 +197,10 @@ pub struct PushedImage {
     pub reference: String,
     /// The masters that stored the image. Empty for a push with a kubeconfig.
     pub masters: Vec<NodeName>,
+}
+
+impl PushedImage {
+    pub(crate) fn new(image: &ImageParts, name: &str, tag: &str, masters: Vec<NodeName>) -> Self {
+        Self { reference: format!("{REGISTRY_NAME}/{name}:{tag}@sha256:{}", image.digest()), masters }
+    }
 }

@@ -38,6 +38,16 @@ impl ResponseLimit {
 /// A client that connects to `address` without a proxy, and expects a certificate for `server_name` from `ca`.
 /// `identity` is the client's certificate followed by its key. Both are in PEM.
 pub fn client(ca: &str, identity: &str, server_name: &str, address: SocketAddr) -> Result<Client, Error> {
+    with_config(client_config(ca, identity, server_name, address)?)
+}
+
+/// The configuration of [`client`].
+pub fn client_config(
+    ca: &str,
+    identity: &str,
+    server_name: &str,
+    address: SocketAddr,
+) -> Result<Config, Error> {
     let url = format!("https://{address}").parse::<http::Uri>().map_err(|error| Error::from_error(&error))?;
     let roots: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(ca.as_bytes()).map(|root| root.map(|der| der.to_vec())).collect();
@@ -48,7 +58,7 @@ pub fn client(ca: &str, identity: &str, server_name: &str, address: SocketAddr) 
     config.root_cert = Some(roots.map_err(|error| Error::from_error(&error))?);
     config.auth_info.client_certificate_data = Some(BASE64.encode(certificate));
     config.auth_info.client_key_data = Some(BASE64.encode(key).into());
-    with_config(config)
+    Ok(config)
 }
 
 /// A client that limits the time of each request, and the nesting of each response.

@@ -1,4 +1,4 @@
-//! The images in a master's registry, their names, and the port on which users push them.
+//! The images in a master's registry, their names, and the port on which they are pushed.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -8,6 +8,9 @@ pub const REGISTRY_NAME: &str = "registry.castrum.internal";
 pub const PUSH_PORT: u16 = 5443;
 /// Here the push port lists a user's images, as a JSON array of [`StoredImage`].
 pub const IMAGES_PATH: &str = "/castrum/images";
+/// The push port lets a client certificate with this group use every repository, and does not ask the API. The CLI issues
+/// such a certificate from the keyring, and keeps it in memory.
+pub const KEYRING_GROUP: &str = "castrum:keyring";
 /// How RBAC rules name repositories. The API serves no such resource.
 pub const RBAC_GROUP: &str = "registry.castrum.internal";
 pub const RBAC_RESOURCE: &str = "repositories";

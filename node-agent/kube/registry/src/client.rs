@@ -106,7 +106,7 @@ impl Registry {
     }
 
     /// The pushes and the deletions in the repository of `push`.
-    pub async fn history(&self, push: &Push) -> Result<BTreeSet<Push>> {
+    async fn history(&self, push: &Push) -> Result<BTreeSet<Push>> {
         Ok(&self.pushes_of(&push.repository).await? | &self.pushes_of(&push.tombstone().repository).await?)
     }
 

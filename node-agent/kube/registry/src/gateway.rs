@@ -1,7 +1,6 @@
-//! Offers a registry on a loopback port, behind a random password. Neither `oci-client` nor crane can present a client
-//! certificate or use a Unix socket.
+//! Offers a registry on a loopback port, behind a random password. `oci-client` can neither present a client
+//! certificate nor use a Unix socket.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, anyhow};
@@ -17,7 +16,6 @@ use http::header::{AUTHORIZATION, HOST, WWW_AUTHENTICATE};
 use oci_client::secrets::RegistryAuth;
 use reqwest::Body;
 use ring::digest::{SHA256, digest};
-use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -36,8 +34,8 @@ impl Gateway {
         let random = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
         let password =
             BASE64_STANDARD.encode(random.map_err(|_| anyhow!("failed to generate a password"))?.expose());
-        let upstream =
-            Upstream { http, url, authorization: format!("Basic {}", basic_credentials(&password)) };
+        let login = BASE64_STANDARD.encode(format!("{USER}:{password}"));
+        let upstream = Upstream { http, url, authorization: format!("Basic {login}") };
 
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
@@ -50,25 +48,6 @@ impl Gateway {
     pub fn credentials(&self) -> RegistryAuth {
         RegistryAuth::Basic(USER.to_owned(), self.password.clone())
     }
-
-    /// The credentials as the content of Docker's `config.json`.
-    pub fn docker_config(&self) -> Result<String> {
-        #[derive(Serialize)]
-        struct Config {
-            auths: BTreeMap<String, Login>,
-        }
-        #[derive(Serialize)]
-        struct Login {
-            auth: String,
-        }
-
-        let login = Login { auth: basic_credentials(&self.password) };
-        Ok(serde_json::to_string(&Config { auths: [(self.address.to_string(), login)].into() })?)
-    }
-}
-
-fn basic_credentials(password: &str) -> String {
-    BASE64_STANDARD.encode(format!("{USER}:{password}"))
 }
 
 #[derive(Clone)]

@@ -9,12 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::client::Registry;
 
 /// One push of a tag. The pushes of a tag sort by time.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::Args)]
-#[group(skip)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Push {
     pub repository: String,
     pub tag: String,
-    /// The time of the push in Unix milliseconds
+    /// In Unix milliseconds.
     pub time: u64,
 }
 

@@ -37,7 +37,7 @@ pub struct Writer {
     pub registry: Registry,
     _server: Child,
     /// A temporary directory that only this user can read.
-    pub directory: TempDir,
+    directory: TempDir,
     _lock: File,
 }
 
@@ -48,7 +48,7 @@ impl Storage {
         command
     }
 
-    /// Leaves out users' unfinished uploads, which must not keep `apply` from storing its images.
+    /// Leaves out unfinished uploads, because those of users must not keep `apply` from storing its images.
     pub fn used_bytes(&self) -> u64 {
         fn size(path: &Path) -> u64 {
             match path.read_dir() {

@@ -2,7 +2,7 @@ category: package-management
 description: Accepts pushed images, and serves them to the nodes. Each master keeps its own copy.
 roles: [master]
 enabledBy: enabled
-requires: [castrum-kube, crane]
+requires: [castrum-kube]
 source:
   deb:
     release: trixie
@@ -15,7 +15,7 @@ ports:
   - {number: 5000, protocol: tcp, from: cluster, purpose: image pulls}
   - {number: 5443, protocol: tcp, from: cluster, purpose: "image pushes, with a credential of the Kubernetes API"}
   - {number: 5443, protocol: tcp, from: outside, purpose: "image pushes, with a credential of the Kubernetes API"}
-requirements: {programs: [setpriv, tar], cpus: 0.05, memoryMiB: 48, diskMiB: 512}
+requirements: {cpus: 0.05, memoryMiB: 48, diskMiB: 512}
 settings:
   enabled: {description: Whether masters run a registry., type: boolean, default: true}
   maxSizeMiB: {description: "The disk space for images on each master. Beyond it, a push is refused.", type: integer, min: 1, default: 20480}

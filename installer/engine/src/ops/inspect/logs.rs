@@ -30,7 +30,7 @@ pub async fn search_logs(
     require_component(&context.stack, KubernetesComponent::LogServer)?;
     query.start(Timestamp::now()).map_err(Error::usage)?;
 
-    let lists = Masters::connect(context, notifier).await?.call(|_| true, query).await?;
+    let lists = Masters::connect(context, notifier).await?.call(query).await?;
     Ok(merge(notifier, lists.into_values().collect(), query))
 }
 

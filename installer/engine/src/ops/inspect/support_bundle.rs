@@ -209,7 +209,7 @@ async fn node_report(access: &NodeAccess<'_>, node: &NodeName) -> Result<String,
 async fn collected_logs(stack: &Stack, masters: &Masters<'_>, node: &NodeName) -> Result<String, Error> {
     require_component(stack, KubernetesComponent::LogServer)?;
     let query = LogQuery { node: Some(node.to_string()), lines: COLLECTED_LINES, ..LogQuery::default() };
-    let found = LogList::merge(masters.call(|_| true, &query).await?.into_values(), query.lines);
+    let found = LogList::merge(masters.call(&query).await?.into_values(), query.lines);
 
     let is_platform =
         |source: &str| matches!(source, "agent" | "kernel") || stack.components.contains_key(source);

@@ -1,9 +1,11 @@
 //! Asks the Kubernetes API who sent a request, and whether RBAC allows it. Nothing is cached, so a revocation applies at once.
+//!
+//! A certificate from the keyring needs no answer from the API, so an administrator can push while the API is down.
 
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use castrum_kube_api::images::{RBAC_GROUP, RBAC_RESOURCE, Verb, is_reserved};
+use castrum_kube_api::images::{KEYRING_GROUP, RBAC_GROUP, RBAC_RESOURCE, Verb, is_reserved};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
@@ -13,28 +15,44 @@ use kube::{Api, Client};
 
 use super::protocol::Failure;
 
+/// The sender of a request.
+#[derive(Clone)]
+pub struct Caller {
+    pub user: UserInfo,
+    /// Only a client certificate can prove this, because an identity provider chooses the groups of a token.
+    pub has_keyring: bool,
+}
+
+impl Caller {
+    pub fn name(&self) -> &str {
+        self.user.username.as_deref().unwrap_or_default()
+    }
+}
+
 /// The user of a verified client certificate, as the API server would read it.
-pub fn certified_user(session: &rustls::ServerConnection) -> Option<UserInfo> {
+pub fn certified_caller(session: &rustls::ServerConnection) -> Option<Caller> {
     let (_, certificate) = x509_parser::parse_x509_certificate(session.peer_certificates()?.first()?).ok()?;
     let subject = certificate.subject();
 
     let name = subject.iter_common_name().last()?.as_str().ok()?;
     let organizations = subject.iter_organization().filter_map(|group| group.as_str().ok());
-    let groups = organizations.chain(["system:authenticated"]).map(str::to_owned).collect();
-    Some(UserInfo { username: Some(name.to_owned()), groups: Some(groups), ..UserInfo::default() })
+    let groups: Vec<_> = organizations.chain(["system:authenticated"]).map(str::to_owned).collect();
+
+    let has_keyring = groups.iter().any(|group| group == KEYRING_GROUP);
+    let user = UserInfo { username: Some(name.to_owned()), groups: Some(groups), ..UserInfo::default() };
+    Some(Caller { user, has_keyring })
 }
 
-pub async fn authenticate(api: &Client, headers: &HeaderMap) -> Result<UserInfo, Failure> {
+pub async fn authenticate(api: &Client, headers: &HeaderMap) -> Result<Caller, Failure> {
     let token = token(headers).filter(|token| !token.is_empty()).ok_or(Failure::Unauthenticated)?;
     let review =
         TokenReview { spec: TokenReviewSpec { token: Some(token), audiences: None }, ..Default::default() };
 
     let answer = Api::all(api.clone()).create(&PostParams::default(), &review).await;
     let status = answer.context("the Kubernetes API cannot verify the token")?.status.unwrap_or_default();
-    if status.authenticated == Some(true) {
-        status.user.ok_or(Failure::Unauthenticated)
-    } else {
-        Err(Failure::Unauthenticated)
+    match (status.authenticated, status.user) {
+        (Some(true), Some(user)) => Ok(Caller { user, has_keyring: false }),
+        _ => Err(Failure::Unauthenticated),
     }
 }
 
@@ -51,7 +69,10 @@ fn token(headers: &HeaderMap) -> Option<String> {
 }
 
 /// The repository `NAMESPACE/NAME` is the object `NAME` in that namespace. One without a slash is cluster-scoped.
-pub async fn authorize(api: &Client, user: &UserInfo, repository: &str, verb: Verb) -> Result<(), Failure> {
+pub async fn authorize(api: &Client, caller: &Caller, repository: &str, verb: Verb) -> Result<(), Failure> {
+    if caller.has_keyring {
+        return Ok(());
+    }
     if is_reserved(repository) {
         return Err(Failure::Denied(format!("{repository} belongs to `castrum apply`; choose another name")));
     }
@@ -65,7 +86,7 @@ pub async fn authorize(api: &Client, user: &UserInfo, repository: &str, verb: Ve
         name: Some(name.to_owned()),
         ..ResourceAttributes::default()
     };
-    let UserInfo { username, groups, uid, extra } = user.clone();
+    let UserInfo { username, groups, uid, extra } = caller.user.clone();
     let spec = SubjectAccessReviewSpec {
         user: username,
         groups,
@@ -89,7 +110,31 @@ pub async fn authorize(api: &Client, user: &UserInfo, repository: &str, verb: Ve
         "" => "the role `edit` in all namespaces; name your image `NAMESPACE/NAME`".to_owned(),
         _ => format!("the role `edit` in the namespace {namespace}"),
     };
-    let user = user.username.as_deref().unwrap_or_default();
+    let user = caller.name();
     let action = if matches!(verb, Verb::Delete) { "delete from" } else { "use" };
     Err(Failure::Denied(format!("{user} may not {action} the repository {repository}, which needs {needed}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_keyring_may_push_while_the_api_is_down() {
+        castrum_common::tls::install_provider();
+        let closed_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let config = kube::Config::new(format!("http://{closed_port}").parse().unwrap());
+        let api = Client::try_from(config).unwrap();
+        let push = async |has_keyring: bool, repository: &str| {
+            let user = UserInfo { groups: Some(vec![KEYRING_GROUP.to_owned()]), ..UserInfo::default() };
+            authorize(&api, &Caller { user, has_keyring }, repository, Verb::Push).await
+        };
+
+        assert_matches!(push(true, "shop/web").await, Ok(()));
+        assert_matches!(push(true, "castrum/postgresql").await, Ok(()));
+        assert_matches!(push(false, "shop/web").await, Err(Failure::Internal(_)));
+        assert_matches!(push(false, "castrum/postgresql").await, Err(Failure::Denied(_)));
+    }
 }

@@ -21,7 +21,7 @@ use tokio::fs::File;
 
 use super::manifest::{Manifest, Reference};
 use super::protocol::{COPY_PATH, Failure};
-use super::uploads::{MIN_FILE_BYTES, chunks};
+use super::uploads::{MIN_FILE_BYTES, Uploads, chunks};
 use super::{MAX_DOCUMENT_BYTES, READER_URL, Server};
 use crate::client::{MEDIA_TYPES, Registry};
 use crate::history::Push;
@@ -58,21 +58,23 @@ impl CompleteImage {
 impl Server {
     pub(super) async fn push_tag(
         self: &Arc<Self>,
+        uploads: &Arc<Uploads>,
         repository: &str,
         tag: &str,
         manifest: Bytes,
     ) -> Result<Digest, Failure> {
         let turn = Arc::clone(&self.write_turn).lock_owned().await;
-        let image = self.verify(repository, Manifest::parse(manifest)?).await?;
-        self.uploads.reserve(MIN_FILE_BYTES.max(image.root.bytes.len() as u64)).await?;
+        let image = self.verify(uploads, repository, Manifest::parse(manifest)?).await?;
+        uploads.reserve(MIN_FILE_BYTES.max(image.root.bytes.len() as u64)).await?;
         let digest = image.root.digest();
 
         // A client that hangs up must not interrupt the write.
         let server = Arc::clone(self);
+        let uploads = Arc::clone(uploads);
         let repository = repository.to_owned();
         let tag = tag.to_owned();
         let task = tokio::spawn(async move {
-            let push = server.store(&repository, &tag, &image).await?;
+            let push = server.store(&uploads, &repository, &tag, &image).await?;
             drop(image);
             drop(turn);
             server.announce(push).await
@@ -81,7 +83,12 @@ impl Server {
         Ok(digest)
     }
 
-    async fn verify(&self, repository: &str, root: Manifest) -> Result<CompleteImage, Failure> {
+    async fn verify(
+        &self,
+        uploads: &Uploads,
+        repository: &str,
+        root: Manifest,
+    ) -> Result<CompleteImage, Failure> {
         let wrong_size = |reference: &Reference| {
             Failure::InvalidManifest(format!("it has the wrong size for sha256:{}", reference.digest))
         };
@@ -93,11 +100,11 @@ impl Server {
             if entry_bytes > MAX_DOCUMENT_BYTES as u64 {
                 return Err(Failure::InvalidManifest("its entries are larger than 1 MiB".to_owned()));
             }
-            if self.size_of(repository, "manifests", &reference.digest).await? != reference.size {
+            if self.size_of(uploads, repository, "manifests", &reference.digest).await? != reference.size {
                 return Err(wrong_size(reference));
             }
 
-            let entry = Manifest::parse(self.read_manifest(repository, &reference.digest).await?)?;
+            let entry = Manifest::parse(self.read_manifest(uploads, repository, &reference.digest).await?)?;
             if entry.is_index() || entry.digest() != reference.digest {
                 return Err(Failure::InvalidManifest("the entries of an index must be images".to_owned()));
             }
@@ -106,7 +113,7 @@ impl Server {
 
         let image = CompleteImage { root, entries };
         for blob in image.blobs() {
-            if self.size_of(repository, "blobs", &blob.digest).await? != blob.size {
+            if self.size_of(uploads, repository, "blobs", &blob.digest).await? != blob.size {
                 return Err(wrong_size(blob));
             }
         }
@@ -114,8 +121,14 @@ impl Server {
     }
 
     /// The size of an upload, or else of the stored blob or manifest.
-    async fn size_of(&self, repository: &str, collection: &str, digest: &Digest) -> Result<u64, Failure> {
-        if let Some(size) = self.uploads.size(repository, digest) {
+    async fn size_of(
+        &self,
+        uploads: &Uploads,
+        repository: &str,
+        collection: &str,
+        digest: &Digest,
+    ) -> Result<u64, Failure> {
+        if let Some(size) = uploads.size(repository, digest) {
             return Ok(size);
         }
 
@@ -133,8 +146,8 @@ impl Server {
         }
     }
 
-    async fn read_manifest(&self, repository: &str, digest: &Digest) -> Result<Bytes> {
-        if let Ok(uploaded) = tokio::fs::read(self.uploads.path(repository, digest)).await {
+    async fn read_manifest(&self, uploads: &Uploads, repository: &str, digest: &Digest) -> Result<Bytes> {
+        if let Ok(uploaded) = tokio::fs::read(uploads.path(repository, digest)).await {
             return Ok(uploaded.into());
         }
 
@@ -142,51 +155,27 @@ impl Server {
         Ok(request.header(ACCEPT, MEDIA_TYPES.join(",")).send().await?.error_for_status()?.bytes().await?)
     }
 
-    async fn store(&self, repository: &str, tag: &str, image: &CompleteImage) -> Result<Push> {
+    async fn store(
+        &self,
+        uploads: &Uploads,
+        repository: &str,
+        tag: &str,
+        image: &CompleteImage,
+    ) -> Result<Push> {
         let writer = self.storage.open(&runtime_directory()?).await?;
         let push = writer.registry.next_push(repository, tag, jiff::Timestamp::now()).await?;
 
-        if let Err(error) = self.write(&writer.registry, &push, image).await {
+        if let Err(error) = write(uploads, &writer.registry, &push, image).await {
             // No command could list or delete the parts that were written.
             deletion::remove_unused(&self.storage, &writer, repository).await?;
             return Err(error.context("the registry refused the image"));
         }
 
         for reference in image.manifests().flat_map(|manifest| &manifest.references) {
-            self.uploads.discard(repository, &reference.digest);
+            uploads.discard(repository, &reference.digest);
         }
-        self.uploads.discard(repository, &image.root.digest());
+        uploads.discard(repository, &image.root.digest());
         Ok(push)
-    }
-
-    async fn write(&self, registry: &Registry, push: &Push, image: &CompleteImage) -> Result<()> {
-        let repository = &push.repository;
-        for blob in image.blobs() {
-            let digest = format!("sha256:{}", blob.digest);
-            let target = registry.reference(repository, &digest);
-            if !registry.client.blob_exists(&target, &digest).await? {
-                let content = chunks(File::open(self.uploads.path(repository, &blob.digest)).await?);
-                registry
-                    .client
-                    .push_blob_stream(&target, content.err_into(), &digest, Some(blob.size))
-                    .await?;
-            }
-        }
-
-        for manifest in image.manifests() {
-            let target = registry.reference(repository, &format!("sha256:{}", manifest.digest()));
-            registry
-                .client
-                .push_manifest_raw(&target, manifest.bytes.clone(), manifest.media_type.parse()?)
-                .await?;
-        }
-
-        // Tagging reads the image back in the same way in which the other masters will.
-        let root = format!("sha256:{}", image.root.digest());
-        registry
-            .copy_from(registry, repository, &root, &[push.tag.clone(), push.immutable_tag()])
-            .await
-            .map(drop)
     }
 
     /// A node resolves a tag at any master, so a push should end only when all of them have it.
@@ -218,6 +207,30 @@ impl Server {
         tokio::spawn(copy).await.context("the copy ended unexpectedly")??;
         Ok(StatusCode::NO_CONTENT.into_response())
     }
+}
+
+async fn write(uploads: &Uploads, registry: &Registry, push: &Push, image: &CompleteImage) -> Result<()> {
+    let repository = &push.repository;
+    for blob in image.blobs() {
+        let digest = format!("sha256:{}", blob.digest);
+        let target = registry.reference(repository, &digest);
+        if !registry.client.blob_exists(&target, &digest).await? {
+            let content = chunks(File::open(uploads.path(repository, &blob.digest)).await?);
+            registry.client.push_blob_stream(&target, content.err_into(), &digest, Some(blob.size)).await?;
+        }
+    }
+
+    for manifest in image.manifests() {
+        let target = registry.reference(repository, &format!("sha256:{}", manifest.digest()));
+        registry
+            .client
+            .push_manifest_raw(&target, manifest.bytes.clone(), manifest.media_type.parse()?)
+            .await?;
+    }
+
+    // Tagging reads the image back in the same way in which the other masters will.
+    let root = format!("sha256:{}", image.root.digest());
+    registry.copy_from(registry, repository, &root, &[push.tag.clone(), push.immutable_tag()]).await.map(drop)
 }
 
 /// Blames the manifest if the registry rejects it, or if the other masters could not read it.

@@ -6,24 +6,24 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use castrum_kube_api::images::{StoredImage, Verb};
 use castrum_kube_runtime::status::runtime_directory;
-use k8s_openapi::api::authentication::v1::UserInfo;
 use serde_json::{Value, json};
 
+use super::access::Caller;
 use super::protocol::Failure;
 use super::{Server, access};
 use crate::deletion;
 use crate::history::{Push, list};
 
 impl Server {
-    /// The pushes in the repositories from which `user` may pull.
-    pub(super) async fn list_images(&self, user: &UserInfo) -> Result<Vec<StoredImage>, Failure> {
+    /// The pushes in the repositories from which `caller` may pull.
+    pub(super) async fn list_images(&self, caller: &Caller) -> Result<Vec<StoredImage>, Failure> {
         let _turn = self.cleanup_turn.lock().await;
         let mut pushes = self.stored.pushes().await?;
 
         let repositories: BTreeSet<_> =
             pushes.iter().filter(|push| !push.is_tombstone()).map(|push| push.repository.clone()).collect();
         for repository in repositories {
-            match access::authorize(&self.api, user, &repository, Verb::Pull).await {
+            match access::authorize(&self.api, caller, &repository, Verb::Pull).await {
                 Err(Failure::Denied(_)) => pushes.retain(|push| push.repository != repository),
                 decision => decision?,
             }

@@ -81,9 +81,10 @@ async fn relay(mut client: TcpStream, mut first: TcpStream) -> Result<()> {
 
 /// All connections of a push must reach the master that has its uploads. So each master relays them to the listening
 /// one with the lowest address. Returns `None` if that is this master, or if the client is a master itself.
+/// A client on loopback comes through SSH, and has chosen this master.
 async fn first_master(masters: &Masters, client: IpAddr) -> Result<Option<TcpStream>> {
     let mut peers = masters.peers()?;
-    if peers.contains(&client) {
+    if client.is_loopback() || peers.contains(&client) {
         return Ok(None);
     }
 
@@ -104,7 +105,7 @@ async fn serve(
     connection: Arc<Connection>,
 ) -> Result<()> {
     let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket)).await??;
-    let certified = access::certified_user(stream.get_ref().1);
+    let certified = access::certified_caller(stream.get_ref().1);
 
     let service = service_fn(move |request: http::Request<Incoming>| {
         let response =

@@ -37,6 +37,8 @@ pub struct Uploads {
     directory: PathBuf,
     /// The limit on the stored images and the uploads together.
     max_bytes: u64,
+    /// The bytes that these uploads leave free.
+    headroom: u64,
     /// The bytes that may be written before the disk is measured again.
     allowance: Mutex<u64>,
 }
@@ -44,16 +46,25 @@ pub struct Uploads {
 /// In bytes.
 struct Usage {
     stored: u64,
-    /// How much more users may upload.
+    /// How much more may be uploaded.
     room: u64,
 }
 
 impl Uploads {
-    pub fn open(storage: Storage, max_bytes: u64) -> Result<Self> {
-        let directory = storage.root.join("uploads");
+    pub fn of_users(storage: Storage, max_bytes: u64) -> Result<Self> {
+        Self::open(storage, "uploads", max_bytes, MAX_HEADROOM_BYTES.min(max_bytes / 10))
+    }
+
+    /// These uploads may use the headroom, and those of users do not count against their limit.
+    pub fn of_keyring(storage: Storage, max_bytes: u64) -> Result<Self> {
+        Self::open(storage, "keyring-uploads", max_bytes, 0)
+    }
+
+    fn open(storage: Storage, directory: &str, max_bytes: u64, headroom: u64) -> Result<Self> {
+        let directory = storage.root.join(directory);
         std::fs::create_dir_all(&directory)
             .with_context(|| format!("failed to create {}", directory.display()))?;
-        Ok(Self { storage, directory, max_bytes, allowance: Mutex::new(0) })
+        Ok(Self { storage, directory, max_bytes, headroom, allowance: Mutex::new(0) })
     }
 
     /// The file with the complete content of `digest`.
@@ -140,7 +151,7 @@ impl Uploads {
         let storage = self.storage.clone();
         let directory = self.directory.clone();
         let max_bytes = self.max_bytes;
-        let headroom = MAX_HEADROOM_BYTES.min(max_bytes / 10);
+        let headroom = self.headroom;
 
         tokio::task::spawn_blocking(move || {
             let files = directory.read_dir()?.flatten().flat_map(|entry| entry.metadata());
@@ -216,7 +227,7 @@ mod tests {
     async fn uploads_share_the_limit_but_not_their_content() {
         let root = tempfile::tempdir().unwrap();
         let storage = Storage { program: PathBuf::new(), root: root.path().to_owned() };
-        let uploads = Uploads::open(storage, 4 << 20).unwrap();
+        let uploads = Uploads::of_users(storage, 4 << 20).unwrap();
 
         let first = upload(&uploads, "shop/web", vec![1; 3 << 20]).await.unwrap();
         assert_eq!(uploads.size("shop/web", &first), Some(3 << 20));
@@ -235,10 +246,23 @@ mod tests {
     async fn users_leave_a_tenth_of_the_limit() {
         let root = tempfile::tempdir().unwrap();
         let storage = Storage { program: PathBuf::new(), root: root.path().to_owned() };
-        let uploads = Uploads::open(storage, 10 << 20).unwrap();
+        let uploads = Uploads::of_users(storage, 10 << 20).unwrap();
 
         assert!(matches!(uploads.reserve((9 << 20) + 1).await, Err(Failure::Full)));
         uploads.reserve(9 << 20).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn users_cannot_take_the_room_of_the_keyring() {
+        let root = tempfile::tempdir().unwrap();
+        let storage = Storage { program: PathBuf::new(), root: root.path().to_owned() };
+        let users = Uploads::of_users(storage.clone(), 4 << 20).unwrap();
+        let keyring = Uploads::of_keyring(storage, 4 << 20).unwrap();
+        let pending = upload(&users, "shop/web", vec![1; 3 << 20]).await.unwrap();
+
+        assert_eq!(keyring.size("shop/web", &pending), None);
+        assert!(matches!(keyring.reserve((4 << 20) + 1).await, Err(Failure::Full)));
+        keyring.reserve(4 << 20).await.unwrap();
     }
 
     #[tokio::test]
@@ -247,7 +271,7 @@ mod tests {
         std::fs::write(root.path().join("docker"), [0; 800]).unwrap();
         let storage = Storage { program: PathBuf::new(), root: root.path().to_owned() };
 
-        let metrics = Uploads::open(storage, 1000).unwrap().metrics().await.unwrap();
+        let metrics = Uploads::of_users(storage, 1000).unwrap().metrics().await.unwrap();
         assert_eq!(metrics, "castrum_registry_used_bytes 800\ncastrum_registry_free_bytes 100\n");
     }
 }
