@@ -17,6 +17,14 @@ pub const COMPONENT: &str = "firewall";
 /// The component that gets the variable `peers`.
 pub const PEERS_COMPONENT: &str = "peer-server";
 
+/// The ports that the nodes' firewall closes to other machines.
+#[derive(Debug, Clone)]
+pub struct ClosedPorts {
+    pub ports: BTreeSet<PortRange>,
+    /// Whether the API stays open to everyone.
+    pub is_api_open: bool,
+}
+
 /// The exceptions that do not follow from the blueprint.
 #[derive(Debug, Clone, Default)]
 pub struct FirewallExceptions {
@@ -76,7 +84,7 @@ impl Firewall {
         }
     }
 
-    pub(crate) fn summary(&self) -> Option<String> {
+    pub(crate) fn closed_ports(&self) -> Option<ClosedPorts> {
         if self.sites.keys().all(|site| self.exceptions.guarded_sites.contains(site)) {
             return None;
         }
@@ -87,17 +95,11 @@ impl Firewall {
             .flatten()
             .filter(|rule| !matches!(rule.from, None | Some(PortSource::Anywhere)));
         let mut ports: BTreeSet<PortRange> = restricted.map(|rule| rule.ports).collect();
-        let mut api = "";
-        if self.exceptions.is_api_open {
+        let is_api_open = self.exceptions.is_api_open;
+        if is_api_open {
             ports.retain(|range| range.first != KubernetesStack::API_PORT);
-            api = "; the API stays open to everyone until you set `admin`";
         }
-
-        Some(format!(
-            "the nodes' firewall closes {} to other machines, and stops routing for them; a group's `openPorts` opens \
-             node ports, and a site's `settings.admin` opens the API and the admin router{api}",
-            ports.iter().join(", ")
-        ))
+        Some(ClosedPorts { ports, is_api_open })
     }
 
     pub(crate) fn variables(&self, node: &NodeContext<'_>) -> Value {

@@ -320,9 +320,9 @@ impl Renderer {
         self
     }
 
-    /// One line on what the firewall component closes. `None` if the providers of all sites have their own firewall.
-    pub fn firewall_summary(&self) -> Option<String> {
-        self.firewall.summary()
+    /// What the firewall component closes. `None` if the providers of all sites have their own firewall.
+    pub fn closed_ports(&self) -> Option<firewall::ClosedPorts> {
+        self.firewall.closed_ports()
     }
 
     /// The components that must be healthy before `name` is started.
@@ -1172,8 +1172,9 @@ mod tests {
         let cluster = ClusterContext::new(&nodes);
         let component = renderer.session(&cluster).render(&"firewall".parse().unwrap(), &nodes[0]).unwrap();
 
-        let summary = renderer.firewall_summary().unwrap();
-        assert!(summary.contains("2379/tcp") && !summary.contains(" 443/tcp"), "{summary}");
+        let closed: Vec<_> = renderer.closed_ports().unwrap().ports.iter().map(ToString::to_string).collect();
+        let is_closed = |port: &str| closed.iter().any(|other| other == port);
+        assert!(is_closed("2379/tcp") && !is_closed("443/tcp"), "{closed:?}");
 
         let chains = &component.manifest().live_config["chains.nft"];
         for rule in [

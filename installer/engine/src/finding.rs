@@ -3,20 +3,26 @@
 //! Each feature has one function that returns its findings. A function that can fail after a finding, or that observes the
 //! cluster for other commands too, passes them to its `Notifier` instead. The user interface chooses their words and place.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use castrum_config::firewall::ClosedPorts;
+use castrum_kube_api::faults::Fault;
 use castrum_model::backup::{Backup, BackupSubject};
 use castrum_model::https::Https;
-use castrum_model::names::{ComponentName, NodeName, SiteName, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, ReleaseName, ResourcePath, SiteName, Timestamp};
 use castrum_model::volumes::ClaimName;
 use castrum_planner::change::Difference;
 use castrum_planner::firewall::RevokedAccess;
 use castrum_planner::wireguard::TunnelChange;
 use castrum_project::version_notes::VersionNote;
+use castrum_software::kubernetes::cloud::WorkloadResource;
+use castrum_software::kubernetes::refusals::{ForgedNode, NamespaceWarning};
+use castrum_software::kubernetes::removed_apis::RemovedApiUse;
+use castrum_software::security::MissingExceptions;
 
-/// A `cause` is the summary of an error. A `sentence` comes from the crate that has judged the objects or ports.
+/// A `cause` is the summary of an error.
 #[derive(Debug, Clone)]
 pub enum PlanFinding {
     Version(VersionNote),
@@ -29,9 +35,10 @@ pub enum PlanFinding {
         message: String,
         hints: Vec<String>,
     },
-    /// The next minor version removes an API that is in use.
+    /// The next minor `version` removes an API that is in use.
     RemovedApi {
-        sentence: String,
+        version: String,
+        usage: RemovedApiUse,
     },
     RemovedApisUnchecked {
         master: NodeName,
@@ -79,14 +86,9 @@ pub enum PlanFinding {
         to: IpAddr,
     },
 
-    /// The platform refuses an object in the cluster, or is impaired by it.
-    RefusedObject {
-        sentence: String,
-    },
+    Object(ObjectFinding),
     /// The new security settings refuse the next pods of existing workloads.
-    RefusedWorkloads {
-        sentence: String,
-    },
+    RefusedWorkloads(MissingExceptions),
     WorkloadsUnchecked {
         cause: String,
     },
@@ -97,9 +99,7 @@ pub enum PlanFinding {
     WatchOnMastersEnabled,
     WatchOnMastersDisabled,
     /// The run adds the nodes' firewall.
-    ClosedPorts {
-        sentence: String,
-    },
+    ClosedPorts(ClosedPorts),
     RevokedAccess(RevokedAccess),
     Tunnel(TunnelChange),
     /// The keyring is encrypted to administrators for the first time.
@@ -150,6 +150,70 @@ pub enum PlanFinding {
         name: String,
         cause: String,
     },
+
+    /// The store has no quorum already, or its members cannot be reached.
+    NoQuorum(ComponentName),
+    QuorumLoss(QuorumShortfall),
+    /// The plan removes an unfinished installation, in which no workload was found.
+    StartOver(StartOverReason),
+    /// An unfinished installation stays, because it may have data.
+    StartOverRefused {
+        cause: String,
+    },
+
+    /// The provider's description of what the deletion of this machine does.
+    MachineRemoval {
+        path: ResourcePath,
+        effect: String,
+    },
+    /// `destroy` deletes these releases and their volumes.
+    DestroyedReleases(Vec<ReleaseName>),
+    DestroyedWorkloadResource(WorkloadResource),
+    KeptWorkloadResource(WorkloadResource),
+    WorkloadResourcesUnlisted {
+        cause: String,
+    },
+    /// The backups in this bucket outlive the cluster.
+    KeptBackups(String),
+    FinalBackup,
+    NoFinalBackup(FinalBackupObstacle),
+    /// The resources that a cloud still bills after a failed `destroy`, each with its ID.
+    BilledLeftovers(BTreeMap<ResourcePath, String>),
+}
+
+/// An object in the cluster that the platform refuses, or that impairs it. `status` reports these too.
+#[derive(Debug, Clone)]
+pub enum ObjectFinding {
+    ForgedNode(ForgedNode),
+    Refused(NamespaceWarning),
+    Fault(Fault),
+    Unchecked { cause: String },
+}
+
+/// A quorum store that has too few healthy members without `node`.
+#[derive(Debug, Clone)]
+pub struct QuorumShortfall {
+    pub store: ComponentName,
+    pub node: NodeName,
+    pub left: usize,
+    pub needed: usize,
+    pub total: usize,
+}
+
+/// Why a failed first `apply` cannot be corrected in place.
+#[derive(Debug, Clone)]
+pub enum StartOverReason {
+    MastersChanged,
+    PlanRefused { cause: String },
+}
+
+/// Why `destroy` takes no final backup.
+#[derive(Debug, Clone)]
+pub enum FinalBackupObstacle {
+    Skipped,
+    UnfinishedRestore { cause: String },
+    NoController,
+    ApiUnreachable { cause: String },
 }
 
 pub(crate) fn version_findings(notes: Vec<VersionNote>) -> Vec<PlanFinding> {

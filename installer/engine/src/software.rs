@@ -32,6 +32,7 @@ use castrum_software::sources::{self, Charts};
 use castrum_software::{Deployment, ErrorKind, Review, security, sops};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
+use castrum_state::text::clean;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
@@ -291,9 +292,11 @@ fn add_review(
     plan.summaries.insert(change.name.clone(), review.summary);
 
     if platform.stack.runs(KubernetesComponent::Security) {
-        review.warnings.extend(security::warnings(&review.exceptions, platform.blueprint));
+        let missing = security::missing_exceptions(&review.exceptions, platform.blueprint);
+        review.warnings.extend(missing.iter().map(ToString::to_string));
     }
-    review.warnings.extend(refusals::warnings(&review.refusals, platform.stack));
+    let refused = refusals::warnings(&review.refusals, platform.stack);
+    review.warnings.extend(refused.iter().map(|warning| clean(&warning.to_string())));
     if !review.warnings.is_empty() {
         plan.warnings.entry(change.name.clone()).or_default().extend(review.warnings);
     }

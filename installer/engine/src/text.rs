@@ -9,6 +9,8 @@ use castrum_planner::record::Attribute;
 use castrum_planner::safety::Violation;
 use castrum_state::text::clean;
 
+use crate::finding::QuorumShortfall;
+
 const HOUR_MILLIS: u64 = 3_600_000;
 pub(crate) const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
 
@@ -48,6 +50,14 @@ pub fn silent_masters_sentence(site: &SiteName) -> String {
     format!(
         "no master answers; check that `sites.{site}.settings.admin` has the address from which you connect, \
          and run `castrum apply` after changing it"
+    )
+}
+
+/// Describes the effect of stopping a master, for a warning or a refusal.
+pub fn quorum_loss_sentence(shortfall: &QuorumShortfall) -> String {
+    let QuorumShortfall { store, node, left, needed, total } = shortfall;
+    format!(
+        "without {node}, `{store}` loses its quorum: {left} of {total} members remain, and it needs {needed}"
     )
 }
 

@@ -4,6 +4,7 @@
 //! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). It only advises; the API decides.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesComponent;
@@ -65,7 +66,7 @@ impl Exception {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct NeededException {
     namespace: String,
     exception: Exception,
@@ -185,26 +186,35 @@ impl NeededException {
     }
 }
 
-/// For each namespace that lacks exceptions in `blueprint`, a warning that ends with the line to add.
-pub fn warnings(needed: &[NeededException], blueprint: &Blueprint) -> Vec<String> {
-    let mut by_namespace: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for missing in needed.iter().filter(|needed| !needed.is_granted(blueprint)) {
-        by_namespace.entry(&missing.namespace).or_default().push(missing);
-    }
+/// The exceptions that one namespace lacks. Its text, which a release's warnings include, ends with the line to add.
+#[derive(Debug, Clone)]
+pub struct MissingExceptions {
+    namespace: String,
+    needed: Vec<NeededException>,
+}
 
-    let warnings = by_namespace.into_iter().map(|(namespace, missing)| {
-        let join = |part: fn(&NeededException) -> String| {
-            missing.iter().copied().map(part).sorted().dedup().join(", ")
-        };
-        format!(
+impl fmt::Display for MissingExceptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { namespace, needed } = self;
+        let join = |part: fn(&NeededException) -> String| needed.iter().map(part).sorted().dedup().join(", ");
+        write!(
+            f,
             "the cluster will refuse {}, because of {}. If you trust everyone who can use the namespace, add this under \
              `stack.settings.{COMPONENT}.{SETTING}`: `{namespace}: {{ {} }}`",
             join(|missing| missing.object.clone()),
             join(|missing| missing.feature.clone()),
             join(|missing| missing.exception.declaration()[..2].join(": ")),
         )
-    });
-    warnings.collect()
+    }
+}
+
+/// Those of `needed` that `blueprint` does not grant, by namespace.
+pub fn missing_exceptions(needed: &[NeededException], blueprint: &Blueprint) -> Vec<MissingExceptions> {
+    let mut by_namespace: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for missing in needed.iter().filter(|needed| !needed.is_granted(blueprint)) {
+        by_namespace.entry(missing.namespace.clone()).or_default().push(missing.clone());
+    }
+    by_namespace.into_iter().map(|(namespace, needed)| MissingExceptions { namespace, needed }).collect()
 }
 
 #[cfg(test)]
@@ -235,7 +245,7 @@ spec:
         let blueprint =
             check::check(&document::read("cluster.yaml", blueprint.as_bytes())).unwrap().blueprint;
         let objects: Vec<_> = documents(objects).map(|text| parse_document(text).unwrap()).collect();
-        warnings(&needed_exceptions(&objects, namespace, &[]), &blueprint).concat()
+        missing_exceptions(&needed_exceptions(&objects, namespace, &[]), &blueprint).iter().join("")
     }
 
     #[test]

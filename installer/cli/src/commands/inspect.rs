@@ -7,7 +7,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::Stack;
 use castrum_engine::ops::{self, Inspection, Preview, Watcher};
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::health::ClusterHealth;
+use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::plan::Plan;
 use castrum_planner::record::ClusterRecord;
 use castrum_project::context::Context;
@@ -27,7 +27,7 @@ use crate::view::causes::causes_text;
 use crate::view::condition::{Unmet, WaitCondition};
 use crate::view::diagnosis::diagnosis_text;
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
-use crate::view::findings::{finding_lines, version_lines};
+use crate::view::findings::{finding_lines, inspection_warnings, object_text, version_lines};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::json::{self, Document};
@@ -82,7 +82,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     // They come last, so that the first lines show the causes of an outage.
     let warnings = version_lines(context.platform().version_notes(cluster.record, ClusterAge::Existing))
         + &finding_lines(inspection.unfinished_rebuild().as_slice())
-        + &inspection.warnings()
+        + &inspection_warnings(&inspection)
         + &ops::alert_warnings(&context, &inspection.api).await;
 
     let only: Option<NodeName> = args.node.as_deref().map(|node| context.node_named(node)).transpose()?;
@@ -230,7 +230,9 @@ async fn inspect_with_api(context: &Context, global: &Global) -> Result<(Inspect
     let mut inspection = inspect_existing(context, global).await?;
     let now = inspection.preview.clock.now();
     inspection.observe_api(context).await;
-    inspection.observe_refusals(context).await;
+    if let ObservedApi::Answered { refusals, .. } = &mut inspection.api {
+        *refusals = ops::check_objects(context, &inspection.preview).await.iter().map(object_text).collect();
+    }
     inspection.observe_backups(context).await;
     Ok((inspection, now))
 }

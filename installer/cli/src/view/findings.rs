@@ -2,14 +2,24 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::firewall::ClosedPorts;
 use castrum_config::stack::KubernetesStack;
-use castrum_engine::ops::PlanFinding;
-use castrum_engine::text::{backup_flaw, backup_summary, difference_sentence, silent_masters_sentence};
+use castrum_engine::ops::{
+    FinalBackupObstacle, Inspection, ObjectFinding, PlanFinding, Preview, StartOverReason,
+};
+use castrum_engine::text::{
+    backup_flaw, backup_summary, difference_sentence, quorum_loss_sentence, silent_masters_sentence,
+};
 use castrum_model::backup::Backup;
+use castrum_model::diagnostic::Severity;
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::wireguard::PORT;
+use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::firewall::RevokedAccess;
-use castrum_planner::wireguard::TunnelChange;
+use castrum_planner::wireguard::{TunnelChange, paths};
 use castrum_project::version_notes::VersionNote;
+use castrum_software::kubernetes::refusals::{ForgedNode, Forgery, KUBELET_PORT};
+use castrum_software::kubernetes::removed_apis::RemovedApiUse;
 use castrum_state::text::clean;
 use itertools::Itertools as _;
 
@@ -75,7 +85,13 @@ fn wording(finding: &PlanFinding) -> Wording {
             "merge this only if an administrator's `apply` or `keys reseal` wrote that line",
         ),
         PlanFinding::UnusableState { message, hints } => hinted(message, &hints.join("; ")),
-        PlanFinding::RemovedApi { sentence } => warning(&clean(sentence)),
+        PlanFinding::RemovedApi { version, usage: RemovedApiUse { resource, release } } => {
+            let user = match release {
+                Some(release) => format!("the release `{release}` uses"),
+                None => "a client has requested since the API server started".to_owned(),
+            };
+            warning(&clean(&format!("Kubernetes {version} removes {resource}, which {user}")))
+        }
         PlanFinding::RemovedApisUnchecked { master, cause } => {
             warning(&format!("{master} was not checked for the use of removed APIs: {}", clean(cause)))
         }
@@ -113,9 +129,9 @@ fn wording(finding: &PlanFinding) -> Wording {
              same name, which deletes its data under `/var/lib/castrum`"
         )),
 
-        PlanFinding::RefusedObject { sentence } => warning(sentence),
-        PlanFinding::RefusedWorkloads { sentence } => {
-            warning(&format!("existing workloads could not replace their pods: {sentence}"))
+        PlanFinding::Object(object) => warning(&object_text(object)),
+        PlanFinding::RefusedWorkloads(missing) => {
+            warning(&format!("existing workloads could not replace their pods: {missing}"))
         }
         PlanFinding::WorkloadsUnchecked { cause } => {
             warning(&format!("existing workloads were not checked against the security settings: {cause}"))
@@ -132,7 +148,15 @@ fn wording(finding: &PlanFinding) -> Wording {
             "the masters have known the keyring and the credentials of `watch.onMasters`; revoke those, and run \
              `castrum keys reseal` and `castrum keys rotate`",
         ),
-        PlanFinding::ClosedPorts { sentence } => in_plan(sentence),
+        PlanFinding::ClosedPorts(ClosedPorts { ports, is_api_open }) => {
+            let api =
+                if *is_api_open { "; the API stays open to everyone until you set `admin`" } else { "" };
+            in_plan(&format!(
+                "the nodes' firewall closes {} to other machines, and stops routing for them; a group's `openPorts` opens \
+                 node ports, and a site's `settings.admin` opens the API and the admin router{api}",
+                ports.iter().join(", ")
+            ))
+        }
         PlanFinding::RevokedAccess(RevokedAccess::Everyone) => in_plan(&format!(
             "the API ({}/tcp) was open to everyone, and now closes to all but `admin`",
             KubernetesStack::API_PORT
@@ -196,7 +220,105 @@ fn wording(finding: &PlanFinding) -> Wording {
         PlanFinding::LiveBackup { name, cause } => {
             warning(&format!("`{name}` is a `live` copy, whose files may not fit together: {}", clean(cause)))
         }
+
+        PlanFinding::NoQuorum(store) => {
+            warning(&format!("`{store}` has no quorum, or its members cannot be reached"))
+        }
+        PlanFinding::QuorumLoss(shortfall) => warning(&quorum_loss_sentence(shortfall)),
+        PlanFinding::StartOver(reason) => AtOnce(start_over_text(reason)),
+        PlanFinding::StartOverRefused { cause } => {
+            note(&format!("the first `apply` never finished, but Castrum does not start over: {cause}"))
+        }
+
+        PlanFinding::MachineRemoval { path, effect } => {
+            warning(&format!("removing `{path}` {}", clean(effect)))
+        }
+        PlanFinding::DestroyedReleases(names) => warning(&format!(
+            "these releases and their volumes are deleted with the machines: {}",
+            names.iter().join(", ")
+        )),
+        PlanFinding::DestroyedWorkloadResource(resource) => {
+            warning(&clean(&format!("this deletes {resource}")))
+        }
+        PlanFinding::KeptWorkloadResource(resource) => {
+            warning(&clean(&format!("{resource} stays, and the cloud still bills it")))
+        }
+        PlanFinding::WorkloadResourcesUnlisted { cause } => warning(&format!(
+            "any cloud load balancers and disks of workloads stay, because they cannot be listed: {cause}"
+        )),
+        PlanFinding::KeptBackups(bucket) => {
+            warning(&format!("the backups in `{bucket}` stay; keep the recovery key to read them"))
+        }
+        PlanFinding::FinalBackup => warning("a final backup is taken first, and lacks later writes"),
+        PlanFinding::NoFinalBackup(obstacle) => {
+            warning(&format!("NO FINAL BACKUP is taken, because {}", obstacle_text(obstacle)))
+        }
+        PlanFinding::BilledLeftovers(ids) => {
+            let lines = ids.iter().map(|(path, id)| leftover_line(path, id)).join("\n");
+            warning(&format!("the cloud still bills these resources:\n{lines}"))
+        }
     }
+}
+
+/// The sentence for a plan's warning, and for `status`.
+pub fn object_text(finding: &ObjectFinding) -> String {
+    match finding {
+        ObjectFinding::ForgedNode(ForgedNode { node, address, forgery }) => {
+            let claim = match forgery {
+                Forgery::Address { kind, address } => format!("{kind} {address}"),
+                Forgery::Port(port) => format!("port {port}"),
+            };
+            clean(&format!(
+                "node {node}: its Node has the {claim}, but its kubelet is at {address}:{KUBELET_PORT}; if that lasts, \
+                 the node may be compromised: run `castrum node replace {node}`"
+            ))
+        }
+        ObjectFinding::Refused(warning) => clean(&warning.to_string()),
+        ObjectFinding::Fault(fault) => clean(&fault.message),
+        ObjectFinding::Unchecked { cause } => format!("the cluster's objects were not all checked: {cause}"),
+    }
+}
+
+/// Lines that warn of a wrong clock, impaired paths or refused objects.
+pub fn inspection_warnings(inspection: &Inspection) -> String {
+    let Preview { desired, observed, .. } = &inspection.preview;
+    // A smaller skew may be the delay of a heartbeat.
+    let skew = check_clock_skew(observed, false).into_iter().find(|skew| skew.severity == Severity::Error);
+
+    let mut warnings = Vec::from_iter(skew.map(|skew| {
+        let node = skew.peer.as_ref().map_or_default(|node| format!("{node}: "));
+        format!("{node}{}; {}", skew.message, skew.hint)
+    }));
+    warnings.extend(paths::warnings(desired, observed));
+    warnings.extend_from_slice(inspection.api.refusals());
+    warnings.iter().map(|text| format!("warning: {text}\n")).join("")
+}
+
+fn start_over_text(reason: &StartOverReason) -> String {
+    let reason = match reason {
+        StartOverReason::MastersChanged => "the masters or their addresses have changed",
+        StartOverReason::PlanRefused { cause } => cause,
+    };
+    format!(
+        "The first `apply` never finished, and cannot be corrected in place: {reason}.\n\
+         No workload was found, so Castrum starts over. This plan removes the installation, and a second one installs the cluster."
+    )
+}
+
+fn obstacle_text(obstacle: &FinalBackupObstacle) -> String {
+    match obstacle {
+        FinalBackupObstacle::Skipped => "`--skip-backup` is set".to_owned(),
+        FinalBackupObstacle::UnfinishedRestore { cause } => cause.clone(),
+        FinalBackupObstacle::NoController => "the cluster has no backup controller".to_owned(),
+        FinalBackupObstacle::ApiUnreachable { cause } => {
+            format!("the Kubernetes API is unreachable: {cause}")
+        }
+    }
+}
+
+fn leftover_line(path: &ResourcePath, id: &str) -> String {
+    let condition = if path.kind == ResourceKind::Network { ", if it still has a NAT gateway" } else { "" };
+    format!("  {path} ({}){condition}", clean(id))
 }
 
 fn version_text(note: &VersionNote) -> String {
@@ -273,6 +395,24 @@ mod tests {
         assert_eq!(
             plan_notes(&findings),
             ["the API (6443/tcp) was open to everyone, and now closes to all but `admin`"]
+        );
+    }
+
+    #[test]
+    fn forged_node_and_billed_leftovers_name_their_subjects() {
+        let forged =
+            ForgedNode { node: "a".to_owned(), address: "10.0.0.1".to_owned(), forgery: Forgery::Port(6443) };
+        let leftovers = [("cloud/network/main".parse().unwrap(), "vpc-1".to_owned())].into();
+
+        assert_eq!(
+            finding_lines(&[
+                PlanFinding::Object(ObjectFinding::ForgedNode(forged)),
+                PlanFinding::BilledLeftovers(leftovers)
+            ]),
+            "warning: node a: its Node has the port 6443, but its kubelet is at 10.0.0.1:10250; if that lasts, \
+             the node may be compromised: run `castrum node replace a`\n\
+             warning: the cloud still bills these resources:\n  \
+             cloud/network/main (vpc-1), if it still has a NAT gateway\n"
         );
     }
 

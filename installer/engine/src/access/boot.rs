@@ -14,7 +14,7 @@ use castrum_reconcile::{Engine, Outcome, Sites};
 use castrum_state::text::clean;
 use futures_util::future::join_all;
 
-use super::site_preflight::is_cloud;
+use super::site_preflight::is_in_cloud;
 use crate::text::silent_masters_sentence;
 
 /// How many console lines a diagnosis keeps.
@@ -60,7 +60,7 @@ pub(crate) fn site_of_silent_masters(
     }
     let (_, master) = desired.masters().find(|(_, master)| {
         observed.machine(&master.machine).is_some_and(|machine| machine.power == PowerState::On)
-            && sites.provider_for(&master.machine).is_some_and(|provider| is_cloud(provider.as_ref()))
+            && is_in_cloud(sites, &master.machine)
     })?;
     Some(master.machine.site.clone())
 }

@@ -1,20 +1,20 @@
-//! Warns of the objects in the cluster that the platform refuses, or that impair it.
+//! Finds the objects in the cluster that the platform refuses, or that impair it.
 
 use std::time::Duration;
 
 use castrum_project::context::Context;
-use castrum_project::error::Error;
 use castrum_software::kubernetes::{health, refusals};
 
 use super::deadline::within;
 use super::kubernetes::kubernetes;
 use super::moved_hosts::recorded_address;
 use super::preview::Preview;
+use crate::finding::ObjectFinding;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One sentence for each refusal and fault. Never fails, because a tenant's objects must not stop a command.
-pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<String> {
+/// Never fails, because a tenant's objects must not stop a command.
+pub async fn check_objects(context: &Context, preview: &Preview) -> Vec<ObjectFinding> {
     let Preview { desired, observed, .. } = preview;
 
     let mut found = Vec::new();
@@ -29,14 +29,16 @@ pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<S
         let addresses = addresses.collect();
 
         let cluster = kubernetes(context).await?;
-        found.extend(refusals::forged_nodes(&cluster.client, &addresses).await?);
-        found.extend(refusals::warnings(&refusals::in_cluster(&cluster.client).await?, &context.stack));
-        found.extend(health::cluster_faults(&cluster.client).await?);
-        Ok::<_, Error>(())
+        let client = &cluster.client;
+        found.extend(
+            refusals::forged_nodes(client, &addresses).await?.into_iter().map(ObjectFinding::ForgedNode),
+        );
+        let refused = refusals::warnings(&refusals::in_cluster(client).await?, &context.stack);
+        found.extend(refused.into_iter().map(ObjectFinding::Refused));
+        found.extend(health::cluster_faults(client).await?.into_iter().map(ObjectFinding::Fault));
+        Ok(())
     };
     let outcome = within(TIMEOUT, read).await;
-    if let Err(error) = outcome {
-        found.push(format!("the cluster's objects were not all checked: {}", error.summary()));
-    }
+    found.extend(outcome.err().map(|error| ObjectFinding::Unchecked { cause: error.summary() }));
     found
 }

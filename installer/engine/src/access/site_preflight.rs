@@ -54,6 +54,10 @@ pub(crate) fn is_cloud(provider: &dyn Provider) -> bool {
     provider.images().is_some()
 }
 
+pub(crate) fn is_in_cloud(sites: &Sites, path: &ResourcePath) -> bool {
+    sites.provider_for(path).is_some_and(|provider| is_cloud(provider.as_ref()))
+}
+
 /// Refuses to continue if a provider's preflight check fails.
 pub(crate) async fn preflight(preview: &Preview, notifier: &dyn Notifier) -> Result<NewImages, Error> {
     let deletes_machine = preview.removals().iter().any(|path| path.kind == ResourceKind::Machine);

@@ -59,12 +59,10 @@ pub(crate) fn approve_destroy(
     frontend: &dyn Frontend,
     inventory: &Observed,
     record: &ClusterRecord,
-    warnings: &[String],
+    warnings: &[PlanFinding],
 ) -> Result<Approval, Error> {
     frontend.report(Report::Inventory { observed: inventory, record });
-    for warning in warnings {
-        frontend.note(&format!("warning: {warning}\n"));
-    }
+    frontend.show(warnings);
     let removals = inventory.resources.keys().cloned().collect();
     approve_without_plan(frontend, Confirmation::Destroy(&record.pins.cluster_name), removals)
 }

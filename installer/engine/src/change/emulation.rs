@@ -148,5 +148,6 @@ pub(crate) async fn review_minor_upgrade(context: &Context, pins: &Pins) -> Resu
             }
         }
     }
-    Ok(in_use.into_iter().map(|sentence| PlanFinding::RemovedApi { sentence }).chain(unchecked).collect())
+    let removed = in_use.into_iter().map(|usage| PlanFinding::RemovedApi { version: version.clone(), usage });
+    Ok(removed.chain(unchecked).collect())
 }

@@ -35,7 +35,7 @@ use crate::access::environment::{check_other_architectures, record_with_local_pr
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview, preview_with};
-use crate::access::refusals::find_refusals;
+use crate::access::refusals::check_objects;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
@@ -211,8 +211,7 @@ fn newly_closed_ports(
         let revoked = revoked_admin_access(platform.blueprint, platform.stack, record);
         return revoked.into_iter().map(PlanFinding::RevokedAccess).collect();
     }
-    let summary = desired.renderer.firewall_summary();
-    summary.into_iter().map(|sentence| PlanFinding::ClosedPorts { sentence }).collect()
+    desired.renderer.closed_ports().into_iter().map(PlanFinding::ClosedPorts).collect()
 }
 
 /// A new version of a controller may refuse objects that the running one serves.
@@ -220,8 +219,7 @@ async fn refused_objects(context: &Context, preview: &Preview, changes: &[Change
     if !changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str())) {
         return Vec::new();
     }
-    let sentences = find_refusals(context, preview).await;
-    sentences.into_iter().map(|sentence| PlanFinding::RefusedObject { sentence }).collect()
+    check_objects(context, preview).await.into_iter().map(PlanFinding::Object).collect()
 }
 
 /// Stricter security settings spare running pods, so their workloads would fail only later, such as in the next drain.
@@ -230,11 +228,11 @@ async fn refused_workloads(context: &Context, changes: &[Change]) -> Vec<PlanFin
         return Vec::new();
     }
     let list = async { Ok::<_, Error>(exceptions_in_use(&kubernetes(context).await?.client).await?) };
-    let sentences = match list.await {
-        Ok(needed) => security::warnings(&needed, &context.blueprint),
+    let missing = match list.await {
+        Ok(needed) => security::missing_exceptions(&needed, &context.blueprint),
         Err(error) => return vec![PlanFinding::WorkloadsUnchecked { cause: error.summary() }],
     };
-    sentences.into_iter().map(|sentence| PlanFinding::RefusedWorkloads { sentence }).collect()
+    missing.into_iter().map(PlanFinding::RefusedWorkloads).collect()
 }
 
 /// Tells the user if the lock file differs from the applied pins, as after `git revert` or in an outdated checkout. Other

@@ -34,6 +34,7 @@ use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::moved_hosts::{find_moved_hosts, member_address};
 use crate::access::preview::{Preview, preview};
 use crate::access::site_preflight::preflight;
+use crate::finding::{PlanFinding, StartOverReason};
 use crate::notifier::Notifier;
 
 const FIND_WORKLOAD: &str = include_str!("find-workload.sh");
@@ -48,7 +49,7 @@ pub(crate) struct StartOver<'a> {
 
 impl<'a> StartOver<'a> {
     /// Returns `None` if the blueprint can be applied in place, or if the cluster may have data. Writes nothing.
-    pub(crate) async fn find(context: &'a Context, frontend: &dyn Frontend) -> Result<Option<Self>, Error> {
+    pub(crate) async fn find(context: &'a Context, notifier: &dyn Notifier) -> Result<Option<Self>, Error> {
         let Some(mut record) = context.record()? else { return Ok(None) };
         if !record.state.is_installing() || context.stack.kubernetes().is_none() {
             return Ok(None);
@@ -63,24 +64,18 @@ impl<'a> StartOver<'a> {
         }
 
         let found = Self { context, record, preview };
-        let Some(obstacle) = found.find_obstacle().await else { return Ok(None) };
+        let Some(reason) = found.find_obstacle().await else { return Ok(None) };
         if let Err(error) = found.require_unused().await {
-            frontend.note(&format!(
-                "note: the first `apply` never finished, but Castrum does not start over: {}\n",
-                error.summary()
-            ));
+            notifier.show(&[PlanFinding::StartOverRefused { cause: error.summary() }]);
             return Ok(None);
         }
 
-        frontend.note(&format!(
-            "The first `apply` never finished, and cannot be corrected in place: {obstacle}.\n\
-             No workload was found, so Castrum starts over. This plan removes the installation, and a second one installs the cluster.\n"
-        ));
+        notifier.show(&[PlanFinding::StartOver(reason)]);
         Ok(Some(found))
     }
 
     /// Why an ordinary `apply` would be refused, or would need a quorum that may never have formed.
-    async fn find_obstacle(&self) -> Option<String> {
+    async fn find_obstacle(&self) -> Option<StartOverReason> {
         let Preview { desired, observed, .. } = &self.preview;
         let has_other_masters = !desired.masters().map(|(name, _)| name).eq(self.record.state.masters());
         let has_other_address = desired.masters().any(|(name, node)| {
@@ -88,12 +83,12 @@ impl<'a> StartOver<'a> {
             member_address(&self.record, name).is_some_and(|recorded| current != Some(recorded))
         });
         if has_other_masters || has_other_address {
-            return Some("the masters or their addresses have changed".to_owned());
+            return Some(StartOverReason::MastersChanged);
         }
 
         let plan = Box::pin(prepare(self.context, &Silent, Intent::default())).await;
         let error = plan.and_then(|plan| plan.report.check()).err()?;
-        (error.class == ErrorClass::Refused).then(|| error.summary())
+        (error.class == ErrorClass::Refused).then(|| StartOverReason::PlanRefused { cause: error.summary() })
     }
 
     /// Fails if a machine has a workload. All machines must be searched, or a majority of the masters, which every write to

@@ -70,6 +70,7 @@ pub use crate::access::kubeconfig::{
 pub use crate::access::kubernetes::tunneled_kubeconfig;
 pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
+pub use crate::access::refusals::check_objects;
 pub use crate::access::site_preflight::SiteFailure;
 pub use crate::access::user::{KubeconfigChoice, UserAccess};
 pub use crate::access::user_token::issue_user_kubeconfig;
@@ -87,7 +88,7 @@ pub use crate::change::report::{BaseRevision, PlanReport};
 pub use crate::change::revision::plan_against_revision;
 pub use crate::change::safeguards::warn_about_state;
 pub use crate::change::saved_plan::SavedPlan;
-pub use crate::finding::PlanFinding;
+pub use crate::finding::{FinalBackupObstacle, ObjectFinding, PlanFinding, QuorumShortfall, StartOverReason};
 pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
 pub use crate::software::registry::PushedImage;

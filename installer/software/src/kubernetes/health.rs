@@ -56,8 +56,8 @@ fn node(node: Node) -> Option<KubernetesNode> {
     Some(KubernetesNode { name, faults })
 }
 
-/// One sentence for each of the cluster's [`faults`].
-pub async fn cluster_faults(client: &Client) -> Result<Vec<String>, Error> {
+/// The cluster's [`faults`].
+pub async fn cluster_faults(client: &Client) -> Result<Vec<faults::Fault>, Error> {
     let leases = client.within(LEASE_NAMESPACE).list_all().await?;
     let workers: Vec<_> = client.all().list_all().await?.iter().filter_map(faults::accepts_pods).collect();
     let mut found = faults::missing_leaders(&leases, Timestamp::now());
@@ -73,7 +73,7 @@ pub async fn cluster_faults(client: &Client) -> Result<Vec<String>, Error> {
         let ready: Vec<_> = slices.iter().filter_map(faults::ready_service).collect();
         found.extend(faults::unserved_webhook(&service, &ready));
     }
-    Ok(found.iter().map(|fault| clean(&fault.message)).collect())
+    Ok(found)
 }
 
 /// A workload of a release that exists in the cluster.

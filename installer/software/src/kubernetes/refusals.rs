@@ -10,7 +10,6 @@ use castrum_kube_api::access_rules::{AccessRule, load_balancer_refusal, uses_bui
 use castrum_kube_api::https::{self, HostProblem};
 use castrum_kube_api::ingress;
 use castrum_kube_api::keys::{NODE_LABEL, POLICY_REFUSALS, SYSTEM_NAMESPACE};
-use castrum_state::text::clean;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::{Client, Resource, ResourceExt as _};
@@ -28,13 +27,43 @@ pub const COMPONENTS: [&str; 4] =
     [INGRESS, LOAD_BALANCER, POLICIES, KubernetesComponent::CastrumKube.as_str()];
 /// One namespace must not bury the warnings about the others.
 const MAX_PER_NAMESPACE: usize = 20;
-const KUBELET_PORT: i32 = 10250;
+pub const KUBELET_PORT: i32 = 10250;
 
 pub struct Refusal {
     /// The refusal applies only if the stack has this component.
     component: &'static str,
     namespace: String,
     text: String,
+}
+
+/// A refusal that applies to the cluster's stack. A release's warnings include its text.
+#[derive(Debug, Clone, derive_more::Display)]
+pub enum NamespaceWarning {
+    /// `verdict` is the text of the controller that judges the object.
+    #[display("namespace {namespace}: {verdict}")]
+    Refused { namespace: String, verdict: String },
+    #[display("namespace {namespace}: {count} more warnings are not shown")]
+    Omitted { namespace: String, count: usize },
+}
+
+/// A Node that would get the requests for another kubelet.
+#[derive(Debug, Clone)]
+pub struct ForgedNode {
+    pub node: String,
+    /// The address of the node's machine.
+    pub address: String,
+    pub forgery: Forgery,
+}
+
+/// The wrong part of a Node's status.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Forgery {
+    /// `kind` is the type of the entry, such as `InternalIP`.
+    Address {
+        kind: String,
+        address: String,
+    },
+    Port(i32),
 }
 
 /// The refusals of the cluster's objects. Those of Ingresses are the gateway's verdicts.
@@ -63,12 +92,15 @@ pub async fn in_cluster(client: &Client) -> Result<Vec<Refusal>, Error> {
     Ok(refusals)
 }
 
-/// A warning for each Node that would get another's requests. `machines` has each node's address, from its provider.
-pub async fn forged_nodes(client: &Client, machines: &BTreeMap<&str, String>) -> Result<Vec<String>, Error> {
+/// `machines` has each node's address, from its provider.
+pub async fn forged_nodes(
+    client: &Client,
+    machines: &BTreeMap<&str, String>,
+) -> Result<Vec<ForgedNode>, Error> {
     Ok(client.all().list_all().await?.iter().filter_map(|node| forgery(node, machines)).collect())
 }
 
-fn forgery(node: &Node, machines: &BTreeMap<&str, String>) -> Option<String> {
+fn forgery(node: &Node, machines: &BTreeMap<&str, String>) -> Option<ForgedNode> {
     let (name, own) = machines.get_key_value(node.label(NODE_LABEL)?)?;
     let status = node.status.as_ref()?;
     let port = status.daemon_endpoints.as_ref().and_then(|all| Some(all.kubelet_endpoint.as_ref()?.port));
@@ -82,14 +114,11 @@ fn forgery(node: &Node, machines: &BTreeMap<&str, String>) -> Option<String> {
     let foreign =
         used.into_iter().chain(of_cluster).find(|entry| entry.address != *own && entry.address != *name);
 
-    let claim = match foreign {
-        Some(entry) => format!("{} {}", entry.type_, entry.address),
-        None => format!("port {}", port.filter(|port| ![0, KUBELET_PORT].contains(port))?),
+    let forgery = match foreign {
+        Some(entry) => Forgery::Address { kind: entry.type_.clone(), address: entry.address.clone() },
+        None => Forgery::Port(port.filter(|port| ![0, KUBELET_PORT].contains(port))?),
     };
-    Some(clean(&format!(
-        "node {name}: its Node has the {claim}, but its kubelet is at {own}:{KUBELET_PORT}; if that lasts, \
-         the node may be compromised: run `castrum node replace {name}`"
-    )))
+    Some(ForgedNode { node: (*name).to_owned(), address: own.clone(), forgery })
 }
 
 /// Predicts the refusals of the objects of a release in `namespace`, which no controller has seen yet.
@@ -127,20 +156,23 @@ fn refuse<K: Resource<DynamicType = ()>>(component: &'static str, object: &K, ca
     Refusal { component, namespace: object.namespace().unwrap_or_default(), text }
 }
 
-/// One sentence for each refusal that applies to `stack`.
-pub fn warnings(refusals: &[Refusal], stack: &Stack) -> Vec<String> {
-    let mut by_namespace: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+/// The refusals that apply to `stack`, by namespace.
+pub fn warnings(refusals: &[Refusal], stack: &Stack) -> Vec<NamespaceWarning> {
+    let mut by_namespace: BTreeMap<&String, Vec<&String>> = BTreeMap::new();
     for refusal in refusals.iter().filter(|refusal| stack.components.contains_key(refusal.component)) {
-        by_namespace.entry(&refusal.namespace).or_default().push(refusal.text.clone());
+        by_namespace.entry(&refusal.namespace).or_default().push(&refusal.text);
     }
 
     let mut warnings = Vec::new();
-    for (namespace, mut texts) in by_namespace {
-        if texts.len() > MAX_PER_NAMESPACE {
-            let omitted = texts.split_off(MAX_PER_NAMESPACE);
-            texts.push(format!("{} more warnings are not shown", omitted.len()));
+    for (namespace, verdicts) in by_namespace {
+        let count = verdicts.len().saturating_sub(MAX_PER_NAMESPACE);
+        for verdict in verdicts.into_iter().take(MAX_PER_NAMESPACE) {
+            warnings
+                .push(NamespaceWarning::Refused { namespace: namespace.clone(), verdict: verdict.clone() });
         }
-        warnings.extend(texts.iter().map(|text| clean(&format!("namespace {namespace}: {text}"))));
+        if count > 0 {
+            warnings.push(NamespaceWarning::Omitted { namespace: namespace.clone(), count });
+        }
     }
     warnings
 }
@@ -185,14 +217,17 @@ mod tests {
     #[test]
     fn node_with_a_foreign_address_name_or_port_is_reported() {
         let machines = [("a", "10.0.0.1".to_owned()), ("b", "10.0.0.2".to_owned())].into();
+        let address = |kind: &str, address: &str| {
+            Some(Forgery::Address { kind: kind.to_owned(), address: address.to_owned() })
+        };
         for (first, (kind, second), port, expected) in [
             ("10.0.0.1", ("Hostname", "a"), 10250, None),
             ("10.0.0.1", ("InternalIP", "10.0.0.9"), 10250, None),
-            ("10.0.0.2", ("InternalIP", "10.0.0.1"), 10250, Some("InternalIP 10.0.0.2")),
-            ("127.0.0.1", ("Hostname", "a"), 10250, Some("InternalIP 127.0.0.1")),
-            ("10.0.0.1", ("ExternalIP", "10.0.0.2"), 10250, Some("ExternalIP 10.0.0.2")),
-            ("10.0.0.1", ("Hostname", "b"), 10250, Some("Hostname b")),
-            ("10.0.0.1", ("Hostname", "a"), 6443, Some("port 6443")),
+            ("10.0.0.2", ("InternalIP", "10.0.0.1"), 10250, address("InternalIP", "10.0.0.2")),
+            ("127.0.0.1", ("Hostname", "a"), 10250, address("InternalIP", "127.0.0.1")),
+            ("10.0.0.1", ("ExternalIP", "10.0.0.2"), 10250, address("ExternalIP", "10.0.0.2")),
+            ("10.0.0.1", ("Hostname", "b"), 10250, address("Hostname", "b")),
+            ("10.0.0.1", ("Hostname", "a"), 6443, Some(Forgery::Port(6443))),
         ] {
             let status = json!({
                 "addresses": [{ "type": "InternalIP", "address": first }, { "type": kind, "address": second }],
@@ -200,9 +235,9 @@ mod tests {
             });
             let node = json!({ "metadata": { "labels": { NODE_LABEL: "a" } }, "status": status });
 
-            let warning = forgery(&serde_json::from_value(node).unwrap(), &machines);
-            let expected = expected.map(|claim| format!("node a: its Node has the {claim}"));
-            assert_eq!(warning.as_deref().and_then(|text| text.split(',').next()), expected.as_deref());
+            let forged = forgery(&serde_json::from_value(node).unwrap(), &machines);
+            assert!(forged.as_ref().is_none_or(|forged| forged.node == "a" && forged.address == "10.0.0.1"));
+            assert_eq!(forged.map(|forged| forged.forgery), expected);
         }
     }
 }

@@ -18,8 +18,17 @@ use crate::Error;
 
 const METRIC: &str = "apiserver_requested_deprecated_apis{";
 
-/// One sentence for each resource that is in use, and that `version` does not serve.
-pub async fn removed_apis_in_use(client: &Client, version: &str) -> Result<Vec<String>, Error> {
+/// One user of a resource that a later version does not serve.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RemovedApiUse {
+    /// `GROUP/VERSION RESOURCE`.
+    pub resource: String,
+    /// `None` for an unknown client, which has requested the resource since the API server started.
+    pub release: Option<String>,
+}
+
+/// The uses of the resources that `version` does not serve.
+pub async fn removed_apis_in_use(client: &Client, version: &str) -> Result<Vec<RemovedApiUse>, Error> {
     let mut histories = History::all(client).await?;
     histories.retain(History::is_trusted);
     let revisions = Revision::read_all(client, histories).await?;
@@ -45,17 +54,19 @@ pub async fn removed_apis_in_use(client: &Client, version: &str) -> Result<Vec<S
         }
     }
 
-    let mut sentences = Vec::new();
+    let mut uses = Vec::new();
     for resource in removed_resources(&connection::text(client, "/metrics").await?, version) {
-        let removal = format!("Kubernetes {version} removes {resource}");
         match releases.get(&resource) {
-            Some(names) => sentences
-                .extend(names.iter().map(|name| format!("{removal}, which the release `{name}` uses"))),
-            None => sentences
-                .push(format!("{removal}, which a client has requested since the API server started")),
+            Some(names) => {
+                uses.extend(names.iter().map(|name| RemovedApiUse {
+                    resource: resource.clone(),
+                    release: Some((*name).to_owned()),
+                }))
+            }
+            None => uses.push(RemovedApiUse { resource, release: None }),
         }
     }
-    Ok(sentences)
+    Ok(uses)
 }
 
 /// The requested resources, as `GROUP/VERSION RESOURCE`, that are removed in `version` or earlier.

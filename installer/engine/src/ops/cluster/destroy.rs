@@ -3,6 +3,7 @@
 mod final_backup;
 mod workloads;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,19 +15,18 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_project::variables::refuse_omitted_variables;
 use castrum_reconcile::{Engine, Noop, Sites};
-use castrum_state::text::clean;
-use itertools::Itertools;
 use tokio::time::timeout;
 use workloads::WorkloadResources;
 
 use crate::access::context::ClusterAccess as _;
 use crate::access::preview::preview;
-use crate::access::site_preflight::{is_cloud, refuse_inaccessible_clouds};
+use crate::access::site_preflight::{is_in_cloud, refuse_inaccessible_clouds};
 use crate::change::applied::update_last_apply;
 use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
 use crate::change::start_over::clear_node_state;
+use crate::finding::PlanFinding;
 
 const STATE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -54,10 +54,7 @@ pub async fn destroy(
     if context.has_kubernetes_api() && may_run_cloud_controllers(&sites, &inventory, &record) {
         match WorkloadResources::observe(context, keep_workload_resources).await {
             Ok(found) => warnings.extend(workloads.insert(found).warnings()),
-            Err(error) => warnings.push(format!(
-                "any cloud load balancers and disks of workloads stay, because they cannot be listed: {}",
-                error.summary()
-            )),
+            Err(error) => warnings.push(PlanFinding::WorkloadResourcesUnlisted { cause: error.summary() }),
         }
     }
 
@@ -67,11 +64,8 @@ pub async fn destroy(
     {
         let obstacle = final_backup::find_obstacle(context, frontend, &record).await;
         takes_backup = obstacle.is_none();
-        warnings.push(format!("the backups in `{}` stay; keep the recovery key to read them", settings.to));
-        warnings.push(match obstacle {
-            Some(cause) => format!("NO FINAL BACKUP is taken, because {cause}"),
-            None => "a final backup is taken first, and lacks later writes".to_owned(),
-        });
+        warnings.push(PlanFinding::KeptBackups(settings.to.clone()));
+        warnings.push(obstacle.map_or(PlanFinding::FinalBackup, PlanFinding::NoFinalBackup));
     }
 
     let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
@@ -91,29 +85,22 @@ pub async fn destroy(
     if failure.is_none() {
         clear_node_state(&context.project, frontend, record)?;
     } else {
-        warn_of_billed_resources(frontend, &engine.sites, &outcome.observed);
+        frontend.show(billed_leftovers(&engine.sites, &outcome.observed).as_slice());
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure, &[])))
 }
 
 fn may_run_cloud_controllers(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> bool {
-    let mut providers = inventory.machine_paths().filter_map(|path| sites.provider_for(path));
-    !record.state.members().is_empty() && providers.any(|provider| is_cloud(provider.as_ref()))
+    !record.state.members().is_empty() && inventory.machine_paths().any(|path| is_in_cloud(sites, path))
 }
 
-fn warn_of_billed_resources(frontend: &dyn Frontend, sites: &Sites, remaining: &Observed) {
-    let mut lines = Vec::new();
-    for (path, resource) in &remaining.resources {
-        let is_in_cloud = sites.provider_for(path).is_some_and(|provider| is_cloud(provider.as_ref()));
-        if is_in_cloud && path.kind != ResourceKind::Firewall {
-            let condition =
-                if path.kind == ResourceKind::Network { ", if it still has a NAT gateway" } else { "" };
-            lines.push(format!("  {path} ({}){condition}\n", clean(&resource.id)));
-        }
-    }
-    if !lines.is_empty() {
-        frontend.note(&format!("warning: the cloud still bills these resources:\n{}", lines.concat()));
-    }
+fn billed_leftovers(sites: &Sites, remaining: &Observed) -> Option<PlanFinding> {
+    let billed = remaining
+        .resources
+        .iter()
+        .filter(|(path, _)| is_in_cloud(sites, path) && path.kind != ResourceKind::Firewall);
+    let ids: BTreeMap<_, _> = billed.map(|(path, resource)| (path.clone(), resource.id.clone())).collect();
+    (!ids.is_empty()).then_some(PlanFinding::BilledLeftovers(ids))
 }
 
 /// Stale state may lack a site, whose resources would then stay. Any other problem must not prevent `destroy`.
@@ -131,18 +118,18 @@ async fn refuse_stale_state(
     }
 }
 
-fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<String> {
+fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<PlanFinding> {
     let mut all = Vec::new();
     for (path, warnings) in machine_warnings(&sites.capabilities()) {
-        if let Some(warning) = warnings.remove
+        if let Some(effect) = warnings.remove
             && inventory.resources.contains_key(&path)
         {
-            all.push(format!("removing `{path}` {}", clean(&warning)));
+            all.push(PlanFinding::MachineRemoval { path, effect });
         }
     }
-    let releases = record.pins.software.charts.keys().join(", ");
+    let releases: Vec<_> = record.pins.software.charts.keys().cloned().collect();
     if !releases.is_empty() && !inventory.resources.is_empty() {
-        all.push(format!("these releases and their volumes are deleted with the machines: {releases}"));
+        all.push(PlanFinding::DestroyedReleases(releases));
     }
     all
 }

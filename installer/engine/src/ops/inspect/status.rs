@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_model::boot_log::BootDiagnosis;
-use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::history::{WaitTracker, failures_from_journal};
@@ -14,7 +12,6 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
 use castrum_planner::record::ClusterRecord;
-use castrum_planner::wireguard::paths;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_reconcile::Engine;
@@ -28,7 +25,6 @@ use crate::access::health::{API_POLL_INTERVAL, observe_api};
 use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
-use crate::access::refusals::find_refusals;
 use crate::backup::health::BackupHealth;
 use crate::backup::preconditions::unfinished_rebuild;
 use crate::finding::PlanFinding;
@@ -55,13 +51,6 @@ impl Inspection {
         self.api = observe_api(context, desired, observed, clock.now()).await;
     }
 
-    /// Adds the refused objects, which takes a list of all Ingresses and Services. Call it after [`Self::observe_api`].
-    pub async fn observe_refusals(&mut self, context: &Context) {
-        if let ObservedApi::Answered { refusals, .. } = &mut self.api {
-            *refusals = find_refusals(context, &self.preview).await;
-        }
-    }
-
     /// Adds the state of the scheduled backups. Call it after [`Self::observe_api`].
     pub async fn observe_backups(&mut self, context: &Context) {
         self.backups = match &self.api {
@@ -74,26 +63,6 @@ impl Inspection {
     /// The finding that a plan would have too.
     pub fn unfinished_rebuild(&self) -> Option<PlanFinding> {
         unfinished_rebuild(&self.record)
-    }
-
-    /// Lines that warn of a wrong clock, impaired paths or refused objects. Call it after [`Self::observe_refusals`].
-    pub fn warnings(&self) -> String {
-        let mut text = String::new();
-        // A smaller skew may be the delay of a heartbeat.
-        let skews = check_clock_skew(&self.preview.observed, false);
-        if let Some(skew) = skews.iter().find(|skew| skew.severity == Severity::Error) {
-            let node = skew.peer.as_ref().map_or_default(|node| format!("{node}: "));
-            text.extend(["warning: ", node.as_str(), skew.message.as_str(), "; ", skew.hint.as_str(), "\n"]);
-        }
-
-        for warning in paths::warnings(&self.preview.desired, &self.preview.observed) {
-            text.extend(["warning: ", warning.as_str(), "\n"]);
-        }
-
-        if let ObservedApi::Answered { refusals, .. } = &self.api {
-            text.extend(refusals.iter().flat_map(|refusal| ["warning: ", refusal, "\n"]));
-        }
-        text
     }
 }
 

@@ -12,25 +12,26 @@ use crate::backup::choice::defect;
 use crate::backup::preconditions::{has_controller, refuse_during_restore};
 use crate::backup::runner::{BackupRunner, Selection};
 use crate::change::frontend::Frontend;
+use crate::finding::FinalBackupObstacle;
 
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why no backup is taken, to follow "because". A dead cluster must remain destroyable.
+/// Why no backup is taken. A dead cluster must remain destroyable.
 pub(super) async fn find_obstacle(
     context: &Context,
     frontend: &dyn Frontend,
     record: &ClusterRecord,
-) -> Option<String> {
+) -> Option<FinalBackupObstacle> {
     if frontend.skips_backup() {
-        return Some("`--skip-backup` is set".to_owned());
+        return Some(FinalBackupObstacle::Skipped);
     }
     if let Err(refusal) = refuse_during_restore(record) {
-        return Some(refusal.message);
+        return Some(FinalBackupObstacle::UnfinishedRestore { cause: refusal.message });
     }
     match within(API_TIMEOUT, has_controller(context)).await {
         Ok(true) => None,
-        Ok(false) => Some("the cluster has no backup controller".to_owned()),
-        Err(error) => Some(format!("the Kubernetes API is unreachable: {}", error.summary())),
+        Ok(false) => Some(FinalBackupObstacle::NoController),
+        Err(error) => Some(FinalBackupObstacle::ApiUnreachable { cause: error.summary() }),
     }
 }
 

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
+use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 const LISTING_TIMEOUT: Duration = Duration::from_mins(1);
@@ -37,10 +38,9 @@ impl WorkloadResources {
         within(LISTING_TIMEOUT, observe).await
     }
 
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let deleted = self.deleted.iter().map(|resource| format!("this deletes {resource}"));
-        let kept = self.kept.iter().map(|resource| format!("{resource} stays, and the cloud still bills it"));
-        deleted.chain(kept).map(|warning| clean(&warning))
+    pub(super) fn warnings(&self) -> impl Iterator<Item = PlanFinding> {
+        let deleted = self.deleted.iter().cloned().map(PlanFinding::DestroyedWorkloadResource);
+        deleted.chain(self.kept.iter().cloned().map(PlanFinding::KeptWorkloadResource))
     }
 
     /// Waits until the resources are gone. Fails if one has appeared since [`Self::observe`].
