@@ -47,8 +47,9 @@ pub(crate) async fn checked_plan<'a>(
     operation: &Operation<'a>,
     intent: Intent<'a>,
 ) -> Result<CheckedPlan<'a>, Error> {
-    let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
-    Box::pin(plan.check(operation.frontend)).await
+    let Operation { context, frontend, .. } = *operation;
+    let plan = Box::pin(prepare::prepare(context, frontend, intent, frontend.skips_backup())).await?;
+    Box::pin(plan.check(frontend)).await
 }
 
 /// Runs all four stages. If the run brings the API back, and then finds changes of releases that need approval, those get

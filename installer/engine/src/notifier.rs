@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use castrum_project::error::Error;
 use castrum_provider::Clock;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::{Events, Listener};
@@ -30,6 +31,16 @@ pub enum Activity<'a> {
 pub trait Notifier: Sync {
     /// Shows a message about the progress of an operation. `text` consists of whole lines and may be empty.
     fn note(&self, text: &str);
+
+    /// Shows an error that does not end the operation, after its `effect`.
+    fn warn(&self, effect: &str, error: &Error) {
+        self.note(&format!("warning: {effect}: {}\n", error.summary()));
+    }
+
+    /// Shows the next step after a warning.
+    fn hint(&self, text: &str) {
+        self.note(&format!("hint: {text}\n"));
+    }
 
     /// Takes findings as soon as they are known, so that a later error hides none. By default, ignores them.
     fn show(&self, _findings: &[PlanFinding]) {}

@@ -31,7 +31,6 @@ use russh::keys::{HashAlg, PublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::environment::cache;
 use crate::access::image_archive::read_image;
 use crate::notifier::Notifier;

@@ -23,7 +23,7 @@ use castrum_project::error::{Error, ErrorClass};
 use castrum_project::platform::PlatformSpec;
 use castrum_project::problems::refuse_problems;
 use castrum_project::{software_validation, values_files};
-use castrum_provider::SecretRef;
+use castrum_provider::{SecretReader, SecretRef};
 use castrum_reconcile::Sites;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::kubernetes::refusals;
@@ -37,8 +37,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
 
-use crate::access::context::ClusterAccess as _;
-use crate::access::environment::{Environment, cache};
+use crate::access::environment::{artifact_cache, cache};
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use images::ImageBuilder;
@@ -101,7 +100,7 @@ impl Software {
         unneeded: &BTreeSet<Digest>,
         events: &Events,
     ) -> Result<(), Error> {
-        let Some(cache) = Environment::of(blueprint).artifact_cache()? else { return Ok(()) };
+        let Some(cache) = artifact_cache(blueprint)? else { return Ok(()) };
         let recipes = self.recipes_of_chosen(blueprint, &BTreeSet::new())?;
         ImageBuilder::new(blueprint, &cache, events).pin(&recipes, &mut self.pins.images, unneeded).await
     }
@@ -148,7 +147,11 @@ impl Software {
 
             let mut values = release.values.clone();
             for (path, source) in secret_sources(name, &release, chart) {
-                let secret = read_secret(context, keyring, &source).map_err(in_release)?;
+                let secret = if context.is_checkout {
+                    placeholder(&format!("{source:?}"))
+                } else {
+                    read_secret(&context.secrets, keyring, &source).map_err(in_release)?
+                };
                 set_value(&mut values, &path, secret.as_str().into());
                 secrets.push(secret);
             }
@@ -388,11 +391,11 @@ pub(crate) fn plan_deployments(
     plan
 }
 
-fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
-    if context.is_checkout {
-        return Ok(placeholder(&format!("{source:?}")));
-    }
-
+fn read_secret(
+    secrets: &SecretReader,
+    keyring: Option<&Keyring>,
+    source: &SecretSource,
+) -> Result<String, Error> {
     let reference = match source {
         SecretSource::Generated(name) => {
             return Ok(
@@ -402,8 +405,7 @@ fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSour
         SecretSource::Env(name) => SecretRef::Env(name.clone()),
         SecretSource::File(path) => SecretRef::File(path.into()),
     };
-    let secret = context
-        .secrets
+    let secret = secrets
         .read(&reference)
         .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
     if sops::has_ciphertext(secret.expose()) {

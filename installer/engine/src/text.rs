@@ -41,7 +41,7 @@ pub fn difference_sentence(difference: &Difference) -> String {
 
 /// Describes a violated availability rule in one line, prefixed with the planning round that violates it, if known.
 pub fn violation_sentence(violation: &Violation) -> String {
-    let round = violation.round.map_or_else(String::new, |round| format!("round {round}: "));
+    let round = violation.round.map_or_default(|round| format!("round {round}: "));
     format!("{round}{}", clean(&violation.to_string()))
 }
 

@@ -33,7 +33,7 @@ use crate::problems::{invalid_reference, refuse_problems};
 use crate::site_networks::{check_node_ranges, complete_node_ranges};
 use crate::values_files::merge_values_files;
 use crate::variables::{composed_document, refuse_omitted_variables};
-use crate::{add_ons, software_validation, validation};
+use crate::{add_ons, providers, software_validation, validation};
 
 /// The chart repositories that a blueprint declares, with their logins.
 #[derive(Clone, Copy)]
@@ -245,6 +245,25 @@ impl Context {
 
     pub fn platform(&self) -> PlatformSpec<'_> {
         PlatformSpec { blueprint: &self.blueprint, stack: &self.stack, files: &self.files }
+    }
+
+    /// See [`providers::has_machines`].
+    pub fn has_machines(&self) -> bool {
+        providers::has_machines(&self.blueprint)
+    }
+
+    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
+    pub fn require_machines(&self, limitation: &str) -> Result<(), Error> {
+        if self.has_machines() {
+            return Ok(());
+        }
+        Err(Error::usage(format!("simulated nodes {limitation}"))
+            .hint("use a site with another provider than `sim`"))
+    }
+
+    /// Whether the stack is Kubernetes, and the nodes are neither simulated nor assumed.
+    pub fn has_kubernetes_api(&self) -> bool {
+        self.stack.kubernetes().is_some() && self.has_machines() && !self.is_checkout
     }
 
     pub fn repositories(&self) -> ChartRepositories<'_> {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
 use castrum_artifacts::Cache;
+use castrum_config::blueprint::Blueprint;
 use castrum_config::hints;
 use castrum_config::watch::SSH_KEY_VARIABLE;
 use castrum_model::diagnostic::did_you_mean;
@@ -26,6 +27,12 @@ pub const SIM: &str = "sim";
 pub const BUILT_IN: [&str; 2] = [SIM, "ssh"];
 /// Castrum's own providers that are separate executables, and so may not be installed.
 const SEPARATE: [&str; 7] = ["aws", "azure", "gcp", "libvirt", "local", "metal", "openstack"];
+
+/// Whether machines stand behind the nodes' addresses. A blueprint with a `sim` site runs in virtual time, its nodes need no
+/// software, and their addresses may belong to unrelated hosts.
+pub fn has_machines(blueprint: &Blueprint) -> bool {
+    blueprint.sites.values().all(|site| site.provider != SIM)
+}
 
 /// An error from opening a provider.
 pub enum OpenError {

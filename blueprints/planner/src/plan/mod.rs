@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, ResourcePath, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -105,6 +105,19 @@ impl Forecast {
     /// The steps of all rounds.
     pub fn steps(&self) -> impl Iterator<Item = &Step> {
         self.rounds.iter().flat_map(|round| &round.steps)
+    }
+
+    /// The steps that create or update a resource.
+    pub fn ensure_steps(&self) -> impl Iterator<Item = &EnsureStep> {
+        self.steps().filter_map(|step| match &step.action {
+            Action::Ensure(ensure) => Some(ensure),
+            _ => None,
+        })
+    }
+
+    /// The resources that the steps create.
+    pub fn created(&self) -> impl Iterator<Item = &ResourcePath> {
+        self.ensure_steps().filter(|step| step.create).map(|step| &step.path)
     }
 
     /// Whether the run has more rounds than a forecast follows in a cluster of this size.

@@ -81,7 +81,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let cluster = view(&context.stack, &inspection);
     // They come last, so that the first lines show the causes of an outage.
     let warnings = version_lines(context.platform().version_notes(cluster.record, ClusterAge::Existing))
-        + &finding_lines(inspection.unfinished_rebuild().as_slice())
+        + &finding_lines(ops::unfinished_rebuild(&inspection.record).as_slice())
         + &inspection_warnings(&inspection)
         + &ops::alert_warnings(&context, &inspection.api).await;
 

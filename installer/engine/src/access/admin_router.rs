@@ -19,7 +19,6 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::admin_cert::{issuing_keyring, router_endpoints};
-use super::context::ClusterAccess as _;
 use super::node::NodeAccess;
 use super::tunnel::LocalForward;
 

@@ -9,18 +9,9 @@ use castrum_reconcile::Sites;
 use castrum_reconcile::fleet::Bastions;
 
 use super::bastions::site_bastions;
-use super::environment::Environment;
 use super::sites::SiteOpener;
 
 pub(crate) trait ClusterAccess {
-    fn environment(&self) -> Environment;
-
-    /// Whether the stack is Kubernetes, and the nodes are neither simulated nor assumed.
-    fn has_kubernetes_api(&self) -> bool;
-
-    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
-    fn require_machines(&self, limitation: &str) -> Result<(), Error>;
-
     fn bastions(&self, record: &ClusterRecord) -> &Bastions;
 
     /// See [`SiteOpener::open_all`].
@@ -34,38 +25,12 @@ pub(crate) trait ClusterAccess {
 }
 
 impl ClusterAccess for Context {
-    fn environment(&self) -> Environment {
-        Environment::of(&self.blueprint)
-    }
-
-    fn has_kubernetes_api(&self) -> bool {
-        self.stack.kubernetes().is_some() && self.environment().has_machines() && !self.is_checkout
-    }
-
-    fn require_machines(&self, limitation: &str) -> Result<(), Error> {
-        if self.environment().has_machines() {
-            return Ok(());
-        }
-        Err(Error::usage(format!("simulated nodes {limitation}"))
-            .hint("use a site with another provider than `sim`"))
-    }
-
     fn bastions(&self, record: &ClusterRecord) -> &Bastions {
         self.bastions.get_or_init(|| site_bastions(&self.blueprint, &self.base_dir, record))
     }
 
     async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error> {
-        let opener = SiteOpener {
-            blueprint: &self.blueprint,
-            stack: &self.stack,
-            document: &self.document,
-            project: &self.project,
-            base_dir: &self.base_dir,
-            bastions: self.bastions(record),
-            is_observer: self.is_observer,
-            is_offline: self.is_checkout,
-        };
-        opener.open_all(record).await
+        SiteOpener { context: self, record }.open_all().await
     }
 
     async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error> {

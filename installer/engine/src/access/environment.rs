@@ -1,6 +1,4 @@
-//! Selects the real or the simulated implementation of time, artifacts and data.
-//!
-//! A blueprint with a `sim` site runs in virtual time, and its nodes need no software.
+//! Selects the real or the simulated implementation of time and artifacts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,7 +14,7 @@ use castrum_project::pin::{
     Fetcher, PinError, changed_archives, local_agent, pin_programs, require_builds, unpinned,
 };
 use castrum_project::platform::PlatformSpec;
-use castrum_project::providers::SIM;
+use castrum_project::providers::{SIM, has_machines};
 use castrum_project::variables::composed_document;
 use castrum_state::events::Events;
 use castrum_state::store::{is_stream, read_blueprint};
@@ -24,44 +22,19 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::upstream::{packaged_version_hint, pin_upstream_variants, resolve_for_apply};
 
-/// What the world outside this process offers to a cluster. Operations ask it for what they need.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Environment {
-    Real,
-    Simulated,
+/// A runtime for simulated nodes has virtual time.
+fn runtime(has_machines: bool) -> Result<Runtime, Error> {
+    let runtime = if has_machines {
+        Builder::new_multi_thread().worker_threads(2).enable_all().build()
+    } else {
+        castrum_provider_sim::runtime()
+    };
+    runtime.with_class(ErrorClass::Other)
 }
 
-impl Environment {
-    pub(crate) fn of(blueprint: &Blueprint) -> Self {
-        if blueprint.sites.values().any(|site| site.provider == SIM) { Self::Simulated } else { Self::Real }
-    }
-
-    fn of_provider(provider: &str) -> Self {
-        if provider == SIM { Self::Simulated } else { Self::Real }
-    }
-
-    fn runtime(self) -> Result<Runtime, Error> {
-        let runtime = match self {
-            Self::Real => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
-            Self::Simulated => castrum_provider_sim::runtime(),
-        };
-        runtime.with_class(ErrorClass::Other)
-    }
-
-    /// Whether the provider can follow this environment's clock.
-    pub(crate) fn supports(self, provider: &str) -> bool {
-        self == Self::of_provider(provider)
-    }
-
-    /// The cache for the programs that nodes run. `None` if they run none, so that nothing is downloaded.
-    pub(crate) fn artifact_cache(self) -> Result<Option<Cache>, Error> {
-        self.has_machines().then(cache).transpose()
-    }
-
-    /// Whether machines stand behind the nodes' addresses. If not, an address may belong to an unrelated host.
-    pub(crate) fn has_machines(self) -> bool {
-        self == Self::Real
-    }
+/// The cache for the programs that nodes run. `None` if they run none, so that nothing is downloaded.
+pub(crate) fn artifact_cache(blueprint: &Blueprint) -> Result<Option<Cache>, Error> {
+    has_machines(blueprint).then(cache).transpose()
 }
 
 /// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
@@ -69,17 +42,17 @@ pub fn runtime_for_blueprint(path: &Path, inputs: &VariableInputs) -> Result<Run
     // Ignore errors here, because the operation reports them later.
     let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
     let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes, inputs, None)).ok());
-    checked.map_or(Environment::Real, |checked| Environment::of(&checked.blueprint)).runtime()
+    runtime(checked.is_none_or(|checked| has_machines(&checked.blueprint)))
 }
 
 /// Like [`runtime_for_blueprint`], for a blueprint that is already loaded.
 pub fn runtime_for_loaded(blueprint: &Blueprint) -> Result<Runtime, Error> {
-    Environment::of(blueprint).runtime()
+    runtime(has_machines(blueprint))
 }
 
 /// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.
 pub fn runtime_for_provider(provider: Option<&str>) -> Result<Runtime, Error> {
-    provider.map_or(Environment::Real, Environment::of_provider).runtime()
+    runtime(provider != Some(SIM))
 }
 
 /// The record, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
@@ -90,7 +63,7 @@ pub(crate) fn record_with_local_programs(
     let Some(mut record) = record else { return Ok(None) };
     let use_local = |sources: BTreeMap<_, _>, pins: &mut Pins| {
         if let Some(agent) = &mut pins.agent
-            && Environment::of(platform.blueprint).has_machines()
+            && has_machines(platform.blueprint)
             && let Some(installed) = local_agent(pins.architecture)
         {
             *agent = installed;
@@ -109,7 +82,7 @@ pub(crate) fn record_with_local_programs(
 
 /// Fails as [`pin_artifacts`] would if a program does not exist for the architecture of some nodes.
 pub(crate) async fn check_other_architectures(platform: PlatformSpec<'_>, pins: &Pins) -> Result<(), Error> {
-    if !Environment::of(platform.blueprint).has_machines() {
+    if !has_machines(platform.blueprint) {
         return Ok(());
     }
     let of_masters = platform.blueprint.master_architecture();
@@ -143,7 +116,7 @@ pub(crate) async fn pin_artifacts(
         record.pins.previous_version = previous;
     }
     record.pins.components.extend(changed);
-    let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? else {
+    let Some(cache) = artifact_cache(platform.blueprint)? else {
         let images = record.pins.images.clone();
         *record = platform.record_with_placeholders(Some(record.clone()));
         record.pins.images = images;

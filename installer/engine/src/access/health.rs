@@ -17,7 +17,6 @@ use castrum_software::kubernetes::probe::ProbeRequest;
 use castrum_state::text::clean;
 use tokio::time::{Instant, sleep};
 
-use super::context::ClusterAccess as _;
 use super::crash_loops::CrashLoopWatch;
 use super::deadline::within;
 use super::kubernetes::{has_software, kubernetes, release_infos, resolve_urls};
@@ -74,7 +73,7 @@ pub(crate) async fn repeat_probes(
     desired: &Desired,
     observed: &mut Observed,
 ) -> Result<(), Error> {
-    if !context.environment().has_machines() || !context.stack.runs(KubernetesComponent::PodProbe) {
+    if !context.has_machines() || !context.stack.runs(KubernetesComponent::PodProbe) {
         return Ok(());
     }
     let cluster = kubernetes(context).await?;

@@ -7,11 +7,11 @@ use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use castrum_artifacts::digest_of;
 use castrum_model::names::Digest;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -77,15 +77,7 @@ impl Section {
     }
 
     fn into_blob(self) -> io::Result<Blob> {
-        let mut context = Context::new(&SHA256);
-        let mut buffer = vec![0; 1 << 16];
-        let mut reader = self.reader()?;
-        while let count @ 1.. = reader.read(&mut buffer)? {
-            context.update(&buffer[..count]);
-        }
-        drop(reader);
-
-        let digest = Digest::from_bytes(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"));
+        let (digest, _) = digest_of(&mut self.reader()?)?;
         Ok(Blob { digest, content: self })
     }
 

@@ -18,52 +18,38 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 
-/// A request that a component of the Kubernetes stack answers.
-pub(crate) trait KubeCall {
-    type Response;
-    const COMPONENT: KubernetesComponent;
+pub(super) async fn inspect_volumes(
+    session: Session,
+    node: &NodeName,
+    query: &StorageQuery,
+) -> Result<StorageReport, Error> {
+    let component = &KubernetesComponent::VolumeProvisioner.name();
+    let directory = format!("{ACTIVE_DIR}/{component}");
+    let kubeconfig = format!("{directory}/config/kubeconfig");
+    let command = command_line(&[
+        castrum_kube(),
+        "inspect-volumes".to_owned(),
+        format!("--ca={directory}/{SECRETS_DIR}/volumes-ca.crt"),
+        format!("--identity={directory}/{SECRETS_DIR}/inspector.pem"),
+    ])
+    .with_class(ErrorClass::Other)?;
 
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<Self::Response, Error>;
-}
-
-impl KubeCall for StorageQuery {
-    type Response = StorageReport;
-    const COMPONENT: KubernetesComponent = KubernetesComponent::VolumeProvisioner;
-
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<StorageReport, Error> {
-        let directory = format!("{ACTIVE_DIR}/{}", Self::COMPONENT);
-        let kubeconfig = format!("{directory}/config/kubeconfig");
-        let command = command_line(&[
-            castrum_kube(),
-            "inspect-volumes".to_owned(),
-            format!("--ca={directory}/{SECRETS_DIR}/volumes-ca.crt"),
-            format!("--identity={directory}/{SECRETS_DIR}/inspector.pem"),
-        ])
-        .with_class(ErrorClass::Other)?;
-
-        let query = serde_json::to_string(self).with_class(ErrorClass::Other)?;
-        parse(&master.run("inspect", &command, &[("KUBECONFIG", &kubeconfig)], query.as_str().into()).await?)
-    }
+    let query = serde_json::to_string(query).with_class(ErrorClass::Other)?;
+    let master = ScriptRunner { session, node, component };
+    parse(&master.run("inspect", &command, &[("KUBECONFIG", &kubeconfig)], query.as_str().into()).await?)
 }
 
 /// Reads the files, so it needs neither the API nor a running log server.
-impl KubeCall for LogQuery {
-    type Response = LogList;
-    const COMPONENT: KubernetesComponent = KubernetesComponent::LogServer;
-
-    async fn send(&self, master: &ScriptRunner<'_>) -> Result<LogList, Error> {
-        let command = format!("exec nice {} logs search", castrum_kube());
-        let query = serde_json::to_string(self).with_class(ErrorClass::Other)?;
-        let response = master.run("search", &command, &[], query.as_str().into()).await.map_err(|error| {
-            let is_too_old = error.to_string().contains("--help");
-            if is_too_old {
-                outdated(format!("{} cannot search logs yet", master.node))
-            } else {
-                error.into()
-            }
-        });
-        parse(&response?)
-    }
+pub(super) async fn search_logs(
+    session: Session,
+    node: &NodeName,
+    query: &LogQuery,
+) -> Result<LogList, Error> {
+    let component = &KubernetesComponent::LogServer.name();
+    let command = format!("exec nice {} logs search", castrum_kube());
+    let query = serde_json::to_string(query).with_class(ErrorClass::Other)?;
+    let master = ScriptRunner { session, node, component };
+    parse(&master.run("search", &command, &[], query.as_str().into()).await?)
 }
 
 /// Returns a stream to the standard input and output of `castrum-kube backup SUBCOMMAND`, and the future that runs the

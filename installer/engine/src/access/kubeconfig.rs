@@ -312,7 +312,7 @@ async fn find_server(
     };
 
     // The addresses of simulated machines may belong to real hosts, so they are never contacted.
-    let reachable = if context.environment().has_machines() { probe.best(&addresses).await } else { None };
+    let reachable = if context.has_machines() { probe.best(&addresses).await } else { None };
     let Some(address) = reachable else { return Ok((first.clone(), false)) };
 
     if let Err(error) = write_file(&last_server, address.as_bytes(), 0o644) {
@@ -402,7 +402,7 @@ fn unreachable_error(blueprint: &Blueprint, address: &str) -> Error {
             let host = &bastion.address;
             let port = KubernetesStack::API_PORT;
             let login = bastion.user.as_ref().map_or_else(|| host.clone(), |user| format!("{user}@{host}"));
-            let ssh_port = bastion.port.map_or_else(String::new, |port| format!(" -p {port}"));
+            let ssh_port = bastion.port.map_or_default( |port| format!(" -p {port}"));
             format!(
                 "the masters are behind a bastion: list it in the site's `settings.admin`, \
                  keep `ssh -N -L {port}:{address}{ssh_port} {login}` running, and \

@@ -23,7 +23,6 @@ use tokio::net::lookup_host;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 
-use super::context::ClusterAccess as _;
 use super::environment::cache;
 use super::kubeconfig::{Kubeconfig, KubeconfigOptions, issue_kubeconfig};
 use super::node::NodeAccess;
@@ -37,7 +36,7 @@ pub(crate) const SIMULATED_RELEASES_FILE: &str = "releases.json";
 
 /// Connects to whatever runs the cluster's releases.
 pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, Error> {
-    if context.environment().has_machines() {
+    if context.has_machines() {
         return Ok(Box::new(kubernetes(context).await?));
     }
     let nodes =

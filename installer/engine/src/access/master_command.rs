@@ -2,19 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use castrum_kube_api::logs::{LogList, LogQuery};
 use castrum_model::names::NodeName;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
-use castrum_project::stack_features::require_component;
-use castrum_reconcile::script::ScriptRunner;
 use castrum_state::text::clean;
 use castrum_transport::Session;
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use itertools::Itertools;
 
-use super::kube_calls::KubeCall;
+use super::kube_calls::search_logs;
 use super::node::NodeAccess;
 use crate::notifier::Notifier;
 
@@ -33,35 +30,12 @@ impl<'a> Masters<'a> {
         Ok(Self { notifier, sessions })
     }
 
-    /// Sends `call` to every master. Warns about those on which it fails, and fails if none answers.
-    pub(crate) async fn call<C: KubeCall>(&self, call: &C) -> Result<BTreeMap<NodeName, C::Response>, Error> {
-        let component = &C::COMPONENT.name();
-        let calls = self.sessions.iter().map(|(node, session)| async move {
-            (node, call.send(&ScriptRunner { session: session.clone(), node, component }).await)
-        });
-        successes(self.notifier, join_all(calls).await)
+    /// Returns the lines of all masters. Warns about those on which the search fails, and fails if none answers.
+    pub(crate) async fn search_logs(&self, query: &LogQuery) -> Result<Vec<LogList>, Error> {
+        let searches = self.sessions.iter().map(|(node, session)| search_logs(session.clone(), node, query));
+        let results = self.sessions.keys().zip(join_all(searches).await).collect();
+        Ok(successes(self.notifier, results)?.into_values().collect())
     }
-}
-
-/// Sends a call that only reads. Tries the masters in the order in which they answer.
-pub(crate) async fn call_any_master<C: KubeCall>(context: &Context, call: &C) -> Result<C::Response, Error> {
-    require_component(&context.stack, C::COMPONENT)?;
-    let component = &C::COMPONENT.name();
-    let access = NodeAccess::observe(context).await?;
-    let mut sessions: FuturesUnordered<_> =
-        access.desired.masters().map(async |(node, _)| (node, access.session(node).await)).collect();
-
-    let mut failure = None;
-    while let Some((node, session)) = sessions.next().await {
-        match session {
-            Ok(session) => match call.send(&ScriptRunner { session, node, component }).await {
-                Ok(response) => return Ok(response),
-                Err(error) => failure = Some(error),
-            },
-            Err(error) => failure = failure.or(Some(error)),
-        }
-    }
-    Err(failure.expect("a cluster has a master"))
 }
 
 /// Returns the successful results, and warns about the others. Fails if all are errors.

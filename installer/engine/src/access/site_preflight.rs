@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
-use castrum_planner::plan::{Action, EnsureStep, Forecast};
+use castrum_planner::plan::Forecast;
 use castrum_planner::record::{ImageKey, LockedImage};
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::platform::UNPINNED_IMAGE;
@@ -110,10 +110,7 @@ impl Preview {
 
     /// The updates of machines in `forecast` that their providers will refuse. A run fails only for these machines.
     pub(crate) fn refused_updates(&self, forecast: &Forecast) -> Vec<SiteFailure> {
-        let updated = forecast.steps().filter_map(|step| match &step.action {
-            Action::Ensure(EnsureStep { path, create: false, .. }) => Some(path),
-            _ => None,
-        });
+        let updated = forecast.ensure_steps().filter(|step| !step.create).map(|step| &step.path);
         let failures = updated.collect::<BTreeSet<_>>().into_iter().filter_map(|path| {
             let message = self.desired.warnings.get(path)?.refusal.clone()?;
             Some(SiteFailure { site: path.site.to_string(), message, hint: None })

@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::ServiceAccount;
 use kube::api::PostParams;
 use zeroize::Zeroizing;
 
-use super::context::ClusterAccess as _;
 use super::kubeconfig::{Kubeconfig, KubeconfigOptions, KubeconfigText, issue_kubeconfig};
 use super::kubernetes::kubernetes;
 

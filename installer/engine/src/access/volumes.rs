@@ -13,17 +13,20 @@ use castrum_planner::volume_moves::PlannedMove;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::platform::PlatformSpec;
+use castrum_project::providers::has_machines;
+use castrum_project::stack_features::require_component;
 use castrum_reconcile::cancel::Cancel;
 use castrum_software::kubernetes::ext::{ApiExt as _, ClientExt as _};
 use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::time::{Instant, sleep};
 
-use super::context::ClusterAccess as _;
-use super::environment::Environment;
+use super::kube_calls;
 use super::kubernetes::kubernetes;
-use super::master_command::call_any_master;
+use super::node::NodeAccess;
 use crate::notifier::Notifier;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -31,8 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const MIN_STOP_SECONDS: u32 = 60;
 
 pub(crate) fn can_move_volumes(platform: PlatformSpec<'_>) -> bool {
-    Environment::of(platform.blueprint).has_machines()
-        && platform.stack.runs(KubernetesComponent::VolumeProvisioner)
+    has_machines(platform.blueprint) && platform.stack.runs(KubernetesComponent::VolumeProvisioner)
 }
 
 /// How long the pods of a volume may take to stop.
@@ -45,9 +47,25 @@ pub(crate) fn ready_timeout(blueprint: &Blueprint) -> Duration {
     Duration::from_secs(blueprint.limits.ready_seconds.into())
 }
 
+/// Tries the masters in the order in which they answer.
 pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> Result<StorageReport, Error> {
     context.require_machines("have no files in their volumes")?;
-    call_any_master(context, query).await
+    require_component(&context.stack, KubernetesComponent::VolumeProvisioner)?;
+    let access = NodeAccess::observe(context).await?;
+    let mut sessions: FuturesUnordered<_> =
+        access.desired.masters().map(async |(node, _)| (node, access.session(node).await)).collect();
+
+    let mut failure = None;
+    while let Some((node, session)) = sessions.next().await {
+        match session {
+            Ok(session) => match kube_calls::inspect_volumes(session, node, query).await {
+                Ok(report) => return Ok(report),
+                Err(error) => failure = Some(error),
+            },
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    Err(failure.expect("a cluster has a master"))
 }
 
 pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Error> {

@@ -12,7 +12,6 @@ use castrum_state::store::Project;
 
 use super::preconditions::{declares_controller, refuse_during_restore};
 use super::store::default_store;
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 
@@ -23,7 +22,7 @@ pub(crate) async fn adopt_epoch(
     preview: &Preview,
     record: &mut ClusterRecord,
 ) -> Result<(), Error> {
-    let has_bucket = context.blueprint.backup.is_some() && context.environment().has_machines();
+    let has_bucket = context.blueprint.backup.is_some() && context.has_machines();
     if !has_bucket || !record.state.applied_components().is_empty() {
         return Ok(());
     }

@@ -101,9 +101,7 @@ impl BackupRunner<'_> {
                     if job.status().stage == JobStage::Failed
                         && let Some(error) = &server.error
                     {
-                        let cause = error.summary();
-                        self.notifier
-                            .note(&format!("warning: the connection to the controller failed: {cause}\n"));
+                        self.notifier.warn("the connection to the controller failed", error);
                     }
                     if job.status().stage.has_ended() {
                         return Ok(job);

@@ -7,7 +7,6 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::kubernetes::backups;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::finding::PlanFinding;
 
@@ -45,7 +44,7 @@ pub(crate) fn require_data(context: &Context) -> Result<ClusterRecord, Error> {
     Ok(record)
 }
 
-pub(crate) fn unfinished_rebuild(record: &ClusterRecord) -> Option<PlanFinding> {
+pub fn unfinished_rebuild(record: &ClusterRecord) -> Option<PlanFinding> {
     record.state.rebuild().map(|_| PlanFinding::UnfinishedRebuild)
 }
 

@@ -10,13 +10,12 @@ use castrum_state::keyring::{BackupKeysFile, KeyringFile, Unlock, storage_of};
 use castrum_state::store::Project;
 
 use super::store::{BackupSource, default_storage, own_keys, path_in};
-use crate::access::context::ClusterAccess as _;
 use crate::notifier::Notifier;
 
 /// Fails unless the bucket of the `backup` section works, and the keyring can read the cluster's backups in it.
 /// A dry run only reads.
 pub(crate) async fn check_bucket(context: &Context, is_dry_run: bool) -> Result<(), Error> {
-    if context.blueprint.backup.is_none() || !context.environment().has_machines() {
+    if context.blueprint.backup.is_none() || !context.has_machines() {
         return Ok(());
     }
 
@@ -40,7 +39,7 @@ pub(crate) async fn store_recovery_files(
     notifier: &dyn Notifier,
     resealed: Option<&KeyringFile>,
 ) -> Result<(), Error> {
-    if !context.environment().has_machines() {
+    if !context.has_machines() {
         return Ok(());
     }
 

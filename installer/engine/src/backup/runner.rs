@@ -57,10 +57,7 @@ impl Outcomes {
     }
 
     pub(crate) fn into_result(self, message: &str) -> Result<Vec<Backup>, Error> {
-        match self.failure(message) {
-            Some(error) => Err(error),
-            None => Ok(self.backups),
-        }
+        self.failure(message).map_or(Ok(self.backups), Err)
     }
 }
 
@@ -155,7 +152,7 @@ impl<'a> BackupRunner<'a> {
                 write_recovery_files(&self.context.project, self.notifier, &self.own_store()?).await
             };
             if let Err(error) = write.await {
-                self.notifier.note(&format!("warning: the keyring was not stored: {}\n", error.summary()));
+                self.notifier.warn("the keyring was not stored", &error);
             }
         }
         outcomes

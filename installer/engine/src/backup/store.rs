@@ -38,9 +38,7 @@ pub struct BackupSource {
 impl BackupSource {
     /// The flag that selects the directory, after a space, for commands in hints.
     pub(crate) fn directory_flag(&self) -> String {
-        self.directory
-            .as_ref()
-            .map_or_else(String::new, |directory| format!(" --from {}", directory.display()))
+        self.directory.as_ref().map_or_default(|directory| format!(" --from {}", directory.display()))
     }
 
     pub(crate) async fn storage(&self, context: &Context) -> Result<Arc<dyn Storage>, Error> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourceKind, SiteName};
-use castrum_planner::plan::{Action, EnsureStep, Forecast};
+use castrum_planner::plan::{EnsureStep, Forecast};
 use castrum_reconcile::Sites;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -31,15 +31,8 @@ pub(super) async fn billed_items(sites: &Sites, forecast: &Forecast) -> (Vec<Bil
     let mut all = Vec::new();
     let mut findings = Vec::new();
     for (site, provider) in sites.0.iter().filter(|(_, provider)| is_cloud(provider.as_ref())) {
-        let mut resources = BTreeMap::new();
-        for step in forecast.steps() {
-            if let Action::Ensure(step) = &step.action
-                && step.path.site == *site
-                && may_add_items(step)
-            {
-                resources.insert(&step.path, step.spec.clone());
-            }
-        }
+        let steps = forecast.ensure_steps().filter(|step| step.path.site == *site && may_add_items(step));
+        let resources: BTreeMap<_, _> = steps.map(|step| (&step.path, step.spec.clone())).collect();
         if resources.is_empty() {
             continue;
         }

@@ -1,7 +1,6 @@
 //! The second stage of a change: the safety checks.
 
 use castrum_model::names::ResourceKind;
-use castrum_planner::plan::{Action, EnsureStep};
 use castrum_planner::record::StateChange;
 use castrum_project::error::{Error, ErrorClass};
 
@@ -102,10 +101,7 @@ impl<'a> Plan<'a> {
 
     /// Refuses the command `verb` if its run would also create or delete a machine or a data disk.
     fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
-        let created = self.report.forecast.steps().filter_map(|step| match &step.action {
-            Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("create", path.clone())),
-            _ => None,
-        });
+        let created = self.report.forecast.created().map(|path| ("create", path.clone()));
         let deleted = self.preview.removals().into_iter().map(|path| ("delete", path));
 
         for (action, path) in deleted.chain(created) {

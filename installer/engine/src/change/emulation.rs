@@ -15,7 +15,6 @@ use castrum_project::platform::PlatformSpec;
 use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
 use castrum_state::store::Project;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::every_api_server;
 use crate::access::upstream;
 use crate::finding::PlanFinding;

@@ -295,10 +295,7 @@ impl Execution<'_> {
     async fn resume_backups_and_restore(&self, is_converged: bool) -> Result<(), Error> {
         let Operation { context, frontend, .. } = *self.operation;
         if let Err(error) = publish_epoch(context).await {
-            frontend.note(&format!(
-                "warning: the masters may take no backups until the next `castrum apply`: {}\n",
-                error.summary()
-            ));
+            frontend.warn("the masters may take no backups until the next `castrum apply`", &error);
         }
 
         // A node that has failed in this run will not report its volumes.
@@ -393,7 +390,7 @@ async fn start(
     pin_images(&preview.sites, &ImageKey::all(&context.blueprint), &mut record.pins).await?;
     let unneeded = preview.unneeded_artifacts(&record.pins);
     let mut image_steps = Vec::new();
-    if context.environment().has_machines() && record.state.applied_components().is_empty() {
+    if context.has_machines() && record.state.applied_components().is_empty() {
         image_steps = steps_that_create_images(&report.forecast);
     }
     if !image_steps.is_empty() {

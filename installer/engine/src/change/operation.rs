@@ -103,20 +103,22 @@ impl<'a> Operation<'a> {
         let project = &context.project;
         let run_id = format!("{:x}-{:x}", unix_seconds(), std::process::id());
         project.check_bucket()?;
+        let mut operation = Self {
+            context,
+            frontend,
+            verb,
+            run_id,
+            recorder: Recorder::default(),
+            lock: None,
+            preemption: None,
+        };
         if frontend.is_dry_run() {
-            return Ok(Self {
-                context,
-                frontend,
-                verb,
-                run_id,
-                recorder: Recorder::default(),
-                lock: None,
-                preemption: None,
-            });
+            return Ok(operation);
         }
 
         project.create_work_dir()?;
-        let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
+        let holder =
+            LockHolder { run: operation.run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
         let announced = Once::new();
         let announce_pass = || announced.call_once(|| frontend.note(PASS_NOTE));
         let await_pass = |other: &str| {
@@ -128,20 +130,11 @@ impl<'a> Operation<'a> {
             waits
         };
 
-        let guard = loop {
+        operation.lock = loop {
             match CommandLock::take(&project.work_dir(), &holder) {
                 Err(ProjectError::Locked { verb: Some(other), .. }) if await_pass(&other) => {}
-                taken => break taken?,
+                taken => break Some(taken?),
             }
-        };
-        let operation = Self {
-            context,
-            frontend,
-            verb,
-            run_id,
-            recorder: Recorder::default(),
-            lock: Some(guard),
-            preemption: None,
         };
 
         if let Some(remote) = project.remote() {
@@ -220,16 +213,7 @@ impl<'a> Operation<'a> {
         let cancel =
             self.frontend.cancellation().with_lease_guard(lease).with_preemption(self.preemption.clone());
         let sites = sites.removing_only(approval.removals());
-        Engine {
-            clock: sites.clock(),
-            sites,
-            fleet,
-            project,
-            events,
-            cancel,
-            evacuations: None,
-            deletions: None,
-        }
+        Engine { project, events, cancel, ..Engine::observer(sites, fleet, None) }
     }
 
     /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself

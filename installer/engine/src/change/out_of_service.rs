@@ -12,7 +12,6 @@ use castrum_reconcile::Sites;
 use castrum_software::kubernetes::out_of_service::taint_unless_ready;
 
 use super::operation::Operation;
-use crate::access::context::ClusterAccess as _;
 use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
 
@@ -54,8 +53,7 @@ pub(crate) async fn taint_stopped_nodes(
         Ok::<_, Error>(())
     };
     if let Err(error) = within(TIMEOUT, taint).await {
-        frontend
-            .note(&format!("warning: failed to mark stopped nodes as out of service: {}\n", error.summary()));
+        frontend.warn("failed to mark stopped nodes as out of service", &error);
     }
 }
 

@@ -25,12 +25,10 @@ use super::administrators::{self, AdministratorChange};
 use super::billing::billed_items;
 use super::data_loss::plan_data_changes;
 use super::emulation::{review_minor_upgrade, select_emulation};
-use super::frontend::Frontend;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use super::safeguards::{refuse_fixed_settings, refuse_overlaps};
 use super::volume_moves::placement_query;
-use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
@@ -59,14 +57,15 @@ pub(crate) struct Plan<'a> {
     pub(crate) report: PlanReport,
 }
 
-/// Fails only if no plan can be computed. An unsafe plan is returned, so that it can be shown.
+/// `skips_backup` is the user's waiver, which a saved plan may have too. Fails only if no plan can be computed.
+/// An unsafe plan is returned, so that it can be shown.
 pub(crate) async fn prepare<'a>(
     context: &'a Context,
-    frontend: &dyn Frontend,
+    notifier: &dyn Notifier,
     mut intent: Intent<'a>,
+    mut skips_backup: bool,
 ) -> Result<Plan<'a>, Error> {
-    let notifier = &FindingCollector::new(frontend);
-    let mut skips_backup = frontend.skips_backup();
+    let notifier = &FindingCollector::new(notifier);
     let options = &mut intent.options;
     if let Some(saved) = &options.saved {
         skips_backup |= saved.skip_backup;

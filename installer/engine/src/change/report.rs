@@ -74,25 +74,21 @@ impl PlanReport {
 
     /// Whether a run could change anything. Unlisted steps may follow a wait at the end of the forecast.
     pub(super) fn may_change(&self) -> bool {
-        self.has_steps()
-            || self.changes_administrators
-            || self.changes_watch_policy()
-            || self.forecast.progress == Progress::Pending
-            || !self.blocked_removals.is_empty()
-            || self.data_loss.restores_claims()
-            || !self.software.is_empty()
+        self.has_work() || !self.blocked_removals.is_empty()
     }
 
     /// Whether the cluster differs from the blueprint, including differences that no step can fix.
     pub fn has_differences(&self) -> bool {
-        let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
+        self.has_work() || self.forecast.rounds.iter().any(|round| !round.failures.is_empty())
+    }
+
+    fn has_work(&self) -> bool {
         self.has_steps()
             || self.changes_administrators
             || self.changes_watch_policy()
-            || has_failures
+            || self.forecast.progress == Progress::Pending
             || self.data_loss.restores_claims()
             || !self.software.is_empty()
-            || self.forecast.progress == Progress::Pending
     }
 
     /// Fails if the plan contains a forbidden change or an avoidable disruption, or if a provider cannot create or update its machines.

@@ -13,7 +13,6 @@ use castrum_planner::plan::{Forecast, Plan, Progress};
 use castrum_planner::record::{ClusterRecord, existing_machines};
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
-use castrum_reconcile::cancel::Cancel;
 use castrum_reconcile::{Noop, machine_endpoint};
 use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::store::Project;
@@ -22,12 +21,10 @@ use castrum_transport::Limits;
 use futures_util::future::join_all;
 
 use super::approve::approve_start_over;
-use super::frontend::{Confirmation, Frontend, Report};
 use super::intent::Intent;
 use super::operation::{Operation, RunResult, classify_progress};
 use super::prepare::prepare;
 use super::report::{PlanReport, removed_paths};
-use crate::access::context::ClusterAccess as _;
 use crate::access::fleet::real_fleet;
 use crate::access::kubeconfig::remove_kubeconfigs;
 use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
@@ -86,7 +83,7 @@ impl<'a> StartOver<'a> {
             return Some(StartOverReason::MastersChanged);
         }
 
-        let plan = Box::pin(prepare(self.context, &Silent, Intent::default())).await;
+        let plan = Box::pin(prepare(self.context, &Silent, Intent::default(), false)).await;
         let error = plan.and_then(|plan| plan.report.check()).err()?;
         (error.class == ErrorClass::Refused).then(|| StartOverReason::PlanRefused { cause: error.summary() })
     }
@@ -124,7 +121,7 @@ impl<'a> StartOver<'a> {
     /// One volume or etcd key of a workload on the machine `path`, which the blueprint may now list under another name.
     async fn find_workload(&self, path: &ResourcePath) -> Result<Option<String>, Error> {
         let Self { context, record, preview } = self;
-        if !context.environment().has_machines() {
+        if !context.has_machines() {
             let has_releases = context.project.work_dir().join(SIMULATED_RELEASES_FILE).exists();
             return Ok(has_releases.then(|| SIMULATED_RELEASES_FILE.to_owned()));
         }
@@ -208,26 +205,14 @@ impl Notifier for Silent {
     fn note(&self, _text: &str) {}
 }
 
-impl Frontend for Silent {
-    fn report(&self, _report: Report<'_>) {}
-
-    fn confirm(&self, _request: Confirmation<'_>) -> Result<(), Error> {
-        Err(Error::end_of_dry_run())
-    }
-
-    fn cancellation(&self) -> Cancel {
-        Cancel::new().1
-    }
-}
-
 /// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays, and so do the keys, which backups need.
 pub(crate) fn clear_node_state(
     project: &Project,
-    frontend: &dyn Frontend,
+    notifier: &dyn Notifier,
     mut record: ClusterRecord,
 ) -> Result<(), Error> {
     if let Err(error) = remove_kubeconfigs(project, &record) {
-        frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
+        notifier.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
     }
 
     record.reset();
@@ -241,8 +226,8 @@ pub(crate) fn clear_node_state(
         if let Err(error) = file.open() {
             let path = file.path().display();
             // All nodes are deleted, so an unreadable keyring is only a warning.
-            frontend.note(&format!(
-                "warning: {error}\nhint: this keyring is no longer needed, unless you have backups; remove `{path}` before the next `castrum apply`\n"
+            notifier.note(&format!(
+"warning: {error}\nhint: this keyring is no longer needed, unless you have backups; remove `{path}` before the next `castrum apply`\n"
             ));
             return Ok(());
         }

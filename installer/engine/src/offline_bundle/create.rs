@@ -22,7 +22,6 @@ use super::{
     BundleInfo, CASTRUM_VERSION, check_signer, has_kustomization, images, node_image_recipe,
     sites_without_image,
 };
-use crate::access::context::ClusterAccess as _;
 use crate::access::environment::{cache, pin_artifacts};
 use crate::notifier::{Notifier, fetch_events};
 use crate::software::Software;

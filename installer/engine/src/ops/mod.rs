@@ -75,6 +75,7 @@ pub use crate::access::site_preflight::SiteFailure;
 pub use crate::access::user::{KubeconfigChoice, UserAccess};
 pub use crate::access::user_token::issue_user_kubeconfig;
 pub use crate::backup::health::BackupHealth;
+pub use crate::backup::preconditions::unfinished_rebuild;
 pub use crate::backup::stages::bucket::check_bucket_access;
 pub use crate::backup::store::BackupSource;
 pub use crate::change::billing::BilledItem;

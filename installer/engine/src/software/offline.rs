@@ -15,7 +15,7 @@ use castrum_software::{Deployment, ErrorKind, Review, helm};
 use futures_util::{StreamExt as _, stream};
 
 use super::{MAX_PARALLEL, add_deleted_volumes, add_render_failure, add_review, plan_deployments, redact};
-use crate::access::environment::Environment;
+use crate::access::environment::artifact_cache;
 
 /// The releases that count as deployed.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(crate) async fn plan_without_cluster(
     if plan.changes.is_empty() {
         return Ok(plan);
     }
-    let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? else { return Ok(plan) };
+    let Some(cache) = artifact_cache(platform.blueprint)? else { return Ok(plan) };
 
     let reviewer = Reviewer {
         program: &helm::program(&cache, &platform.blueprint.stack).await?,

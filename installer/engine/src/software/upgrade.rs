@@ -13,7 +13,7 @@ use castrum_state::events::Events;
 
 use super::Software;
 use super::images::{ImageBuilder, for_cluster};
-use crate::access::context::ClusterAccess as _;
+use crate::access::environment::artifact_cache;
 
 /// Pins the newest charts and image packages of the `chosen` releases, or of all if it is empty. Keeps the replaced
 /// pins for a rollback.
@@ -32,7 +32,7 @@ pub(crate) async fn upgrade_software(
 
     let recipes = software.recipes_of_chosen(&context.blueprint, chosen)?;
     if !recipes.is_empty()
-        && let Some(cache) = context.environment().artifact_cache()?
+        && let Some(cache) = artifact_cache(&context.blueprint)?
     {
         ImageBuilder::new(&context.blueprint, &cache, events)
             .resolve_newest(&recipes, &mut software.pins.images)

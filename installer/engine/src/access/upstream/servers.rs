@@ -14,8 +14,9 @@ use castrum_planner::record::Pins;
 use castrum_project::error::Error;
 use castrum_project::pin::PinError;
 use castrum_project::platform::PlatformSpec;
+use castrum_project::providers::has_machines;
 
-use crate::access::environment::{Environment, cache};
+use crate::access::environment::cache;
 
 pub(super) struct ReleaseServers<'a> {
     platform: PlatformSpec<'a>,
@@ -77,7 +78,7 @@ impl<'a> ReleaseServers<'a> {
 
     fn is_simulated(&self, project: &str) -> bool {
         let blueprint = self.platform.blueprint;
-        !Environment::of(blueprint).has_machines() && !blueprint.stack.mirrors.contains_key(project)
+        !has_machines(blueprint) && !blueprint.stack.mirrors.contains_key(project)
     }
 
     fn lookup_error(&self, project: &str, version: &str, error: ArtifactError) -> Error {

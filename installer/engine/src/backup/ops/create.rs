@@ -57,7 +57,7 @@ pub async fn take_backups(
     let work = async {
         let mut outcomes = runner.create(selection, BackupReason::Request).await?;
         if let Some(keep) = options.keep {
-            let pruned = prune(context, &runner, &outcomes.backups, keep).await;
+            let pruned = prune(&runner, &outcomes.backups, keep).await;
             outcomes.failures.extend(pruned.err());
         }
         Ok(BackupList::new(runner.store(), outcomes, "failed to back up some data"))
@@ -103,14 +103,9 @@ async fn select(context: &Context, options: &BackupOptions) -> Result<Selection,
 }
 
 /// A subject whose backup has failed keeps all its older ones.
-async fn prune(
-    context: &Context,
-    runner: &BackupRunner<'_>,
-    created: &[Backup],
-    keep: u32,
-) -> Result<(), Error> {
+async fn prune(runner: &BackupRunner<'_>, created: &[Backup], keep: u32) -> Result<(), Error> {
     // A restore may have begun meanwhile.
-    refuse_during_restore(&context.existing_record()?)?;
+    refuse_during_restore(&runner.context.existing_record()?)?;
 
     let subjects: BTreeSet<_> = created.iter().map(Backup::subject).collect();
     let retention = Retention { last: keep, ..Retention::default() };

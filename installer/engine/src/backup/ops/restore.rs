@@ -109,9 +109,7 @@ async fn locate_volumes(context: &Context, frontend: &dyn Frontend) {
             .await
     };
     if let Err(error) = located.await {
-        frontend.note(&format!(
-            "warning: cannot check where the volumes are: {}\nhint: run `castrum volume repair` once the nodes are ready\n",
-            error.summary()
-        ));
+        frontend.warn("cannot check where the volumes are", &error);
+        frontend.hint("run `castrum volume repair` once the nodes are ready");
     }
 }

@@ -8,7 +8,6 @@ use castrum_project::error::{Error, ErrorClass};
 use castrum_project::stack_secrets::pin_secrets;
 use castrum_state::keyring::KeyringFile;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::deadline::within;
 use crate::access::preview::Preview;
 use crate::backup::epoch::is_new_cluster;
@@ -40,7 +39,7 @@ pub(crate) fn has_changed(context: &Context, record: &ClusterRecord) -> Result<b
 
 /// Fails if the blueprint has a bucket that this machine cannot list. Needs no keyring.
 pub async fn check_bucket_access(context: &Context) -> Result<(), Error> {
-    if context.blueprint.backup.is_none() || !context.environment().has_machines() {
+    if context.blueprint.backup.is_none() || !context.has_machines() {
         return Ok(());
     }
 
@@ -73,7 +72,7 @@ pub(crate) async fn check(
 /// `None` unless the plan creates an empty cluster in the place of one that has backups. Ignores a store that cannot be
 /// read, which [`check`] reports.
 pub(crate) async fn former_cluster(context: &Context, preview: &Preview) -> Option<PlanFinding> {
-    if !context.environment().has_machines() || !is_new_cluster(preview) {
+    if !context.has_machines() || !is_new_cluster(preview) {
         return None;
     }
 
@@ -108,10 +107,9 @@ pub(crate) async fn update_keyring(
 ) {
     let limit = if resealed.is_some() { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
     if let Err(error) = within(limit, store_recovery_files(context, notifier, resealed)).await {
-        notifier.note(&format!(
-            "warning: the backup store's copy of the keyring was not updated: {}\n\
-             hint: remove the cause, and run `castrum backup create`; until then, keep any earlier recovery key\n",
-            error.summary()
-        ));
+        notifier.warn("the backup store's copy of the keyring was not updated", &error);
+        notifier.hint(
+            "remove the cause, and run `castrum backup create`; until then, keep any earlier recovery key",
+        );
     }
 }

@@ -13,7 +13,7 @@ use castrum_model::resource::PowerState;
 use castrum_model::volumes::ClaimName;
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_planner::data_loss::{Data, DataLossPlan, ObservedVolume, has_vanished};
-use castrum_planner::plan::{Action, Forecast};
+use castrum_planner::plan::Forecast;
 use castrum_planner::software::SoftwarePlan;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
@@ -21,7 +21,6 @@ use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use itertools::Itertools;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
@@ -142,9 +141,7 @@ async fn is_worth_searching(context: &Context, preview: &Preview, forecast: &For
     if !preview.desired.masters().any(|(name, _)| is_alive(preview, name)) {
         return false;
     }
-    let creates_machine = forecast.steps().any(|step| {
-        matches!(&step.action, Action::Ensure(ensure) if ensure.create && ensure.path.kind == ResourceKind::Machine)
-    });
+    let creates_machine = forecast.created().any(|path| path.kind == ResourceKind::Machine);
     if creates_machine || context.blueprint.backup.is_some() {
         return true;
     }
@@ -187,8 +184,8 @@ async fn observe_claims(context: &Context, preview: &Preview) -> Result<Vec<Obse
 
 fn is_alive(preview: &Preview, node: &NodeName) -> bool {
     let Preview { desired, observed, .. } = preview;
-    let path = observed.machine_paths().find(|path| path.node().as_ref() == Some(node));
-    let power = path.and_then(|path| observed.machine(path)).map(|machine| machine.power);
+    let power =
+        observed.machine_path(node).and_then(|path| observed.machine(path)).map(|machine| machine.power);
     matches!(power, Some(PowerState::On | PowerState::Unknown))
         && observed.recent_heartbeat(node, &desired.limits, observed.taken_at).is_some()
 }

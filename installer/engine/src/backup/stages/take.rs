@@ -12,7 +12,6 @@ use castrum_project::error::Error;
 use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::backup::runner::{BackupRunner, Selection};
 use crate::notifier::Notifier;
@@ -125,7 +124,7 @@ pub(crate) async fn back_up_before_irreversible(
     changes: &[Change],
     deployed: &DeployedVersions,
 ) -> Result<Option<ClusterRecord>, Error> {
-    if !context.environment().has_machines() {
+    if !context.has_machines() {
         return Ok(next);
     }
     let Some(pinned) = context.record()? else { return Ok(next) };

@@ -4,7 +4,6 @@ use castrum_project::blueprint_edit::BlueprintEdit;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::site_preflight::is_cloud;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -35,9 +34,10 @@ pub async fn plan(
         next = Some(bundle.next_record(context.record_or_new()?, &context.blueprint, frontend));
     }
     let intent = Intent { options, next, ..Intent::default() };
-    let Plan { record, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
+    let Plan { record, preview, report, .. } =
+        Box::pin(prepare(context, frontend, intent, frontend.skips_backup())).await?;
     warn_about_state(&context.project, frontend, &preview)?;
-    if record.is_none() && context.environment().has_machines() {
+    if record.is_none() && context.has_machines() {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
             frontend.show(&[PlanFinding::SiteNotContacted(site.clone())]);
         }

@@ -22,7 +22,7 @@ use castrum_state::store::Project;
 use itertools::Itertools;
 
 use crate::access::context::ClusterAccess as _;
-use crate::access::environment::{Environment, pin_artifacts};
+use crate::access::environment::{artifact_cache, pin_artifacts};
 use crate::access::preview::preview;
 use crate::access::state_copy::state_of_running_cluster;
 use crate::access::upstream;
@@ -155,7 +155,7 @@ pub async fn upgrade(
     frontend: &dyn Frontend,
     target: UpgradeTarget<'_>,
 ) -> Result<Option<ApplyResult>, Error> {
-    if matches!(target, UpgradeTarget::Packages(_)) && context.environment().artifact_cache()?.is_some() {
+    if matches!(target, UpgradeTarget::Packages(_)) && artifact_cache(&context.blueprint)?.is_some() {
         let record = context.record_or_new()?;
         if record.pins.components.is_empty() {
             approve(frontend, Confirmation::Implied("This refreshes the cached package lists."))?;
@@ -317,7 +317,7 @@ async fn pin_newest_components(
     let sources = platform.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
     resolved.extend(upstream::resolve(platform, &record.pins, &next.pins, Some(chosen)).await?);
-    if let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? {
+    if let Some(cache) = artifact_cache(platform.blueprint)? {
         resolved
             .extend(Fetcher::new(platform.blueprint, &cache, events).resolve_newest(sources, chosen).await?);
     }

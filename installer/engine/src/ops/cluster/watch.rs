@@ -21,7 +21,6 @@ use castrum_watch::decide::decide;
 use castrum_watch::pass::Memory;
 use castrum_watch::unfinished::Snapshot;
 
-use crate::access::context::ClusterAccess as _;
 use crate::backup::health::BackupHealth;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, WATCH};
@@ -180,7 +179,7 @@ impl Watch {
         };
 
         match (&repair, result) {
-            (Repair::UpdateOs(nodes), result) => os_updates::record_result(context, nodes, result)?,
+            (Repair::UpdateOs(nodes), result) => os_updates::record_result(&context.project, nodes, result)?,
             (Repair::AddNodes(_) | Repair::RemoveNodes(_), Err(error)) => {
                 pass.actions.push(self.autoscaler.record_failure(operation, &repair, &error).await?);
             }

@@ -30,8 +30,8 @@ pub async fn search_logs(
     require_component(&context.stack, KubernetesComponent::LogServer)?;
     query.start(Timestamp::now()).map_err(Error::usage)?;
 
-    let lists = Masters::connect(context, notifier).await?.call(query).await?;
-    Ok(merge(notifier, lists.into_values().collect(), query))
+    let lists = Masters::connect(context, notifier).await?.search_logs(query).await?;
+    Ok(merge(notifier, lists, query))
 }
 
 /// Like [`search_logs`], through the Kubernetes API. Unless the user may read all logs, it searches their namespaces.

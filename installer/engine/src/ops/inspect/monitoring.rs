@@ -12,7 +12,6 @@ use futures_util::future::try_join3;
 use serde::{Deserialize, Serialize};
 
 use crate::access::admin_router::AdminRouter;
-use crate::access::context::ClusterAccess as _;
 use crate::access::deadline::within;
 
 const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,7 +95,7 @@ pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
 /// Lines that warn if the cluster's alerts have no receiver or do not reach it, or if the registry is almost full.
 pub async fn alert_warnings(context: &Context, api: &ObservedApi) -> String {
     let mut text = String::new();
-    if context.environment().has_machines() && context.stack.lacks_alert_receiver(&context.blueprint.stack) {
+    if context.has_machines() && context.stack.lacks_alert_receiver(&context.blueprint.stack) {
         text.push_str("warning: alerts have no receiver; add `alerts: { webhook: URL }` to the blueprint\n");
     }
 

@@ -6,7 +6,6 @@ use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::scope::Scope;
 use kube::Client;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::user::UserAccess;
 

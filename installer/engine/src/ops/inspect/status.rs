@@ -26,8 +26,6 @@ use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
 use crate::backup::health::BackupHealth;
-use crate::backup::preconditions::unfinished_rebuild;
-use crate::finding::PlanFinding;
 use crate::notifier::Notifier;
 
 /// A cluster as observed once.
@@ -58,11 +56,6 @@ impl Inspection {
             ObservedApi::Failed(cause) => Some(BackupHealth::unknown(&context.blueprint, cause.clone())),
             ObservedApi::Answered { .. } => Some(BackupHealth::observe(context).await),
         };
-    }
-
-    /// The finding that a plan would have too.
-    pub fn unfinished_rebuild(&self) -> Option<PlanFinding> {
-        unfinished_rebuild(&self.record)
     }
 }
 

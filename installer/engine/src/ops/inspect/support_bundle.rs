@@ -28,7 +28,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::master_command::Masters;
 use crate::access::node::NodeAccess;
@@ -209,7 +208,7 @@ async fn node_report(access: &NodeAccess<'_>, node: &NodeName) -> Result<String,
 async fn collected_logs(stack: &Stack, masters: &Masters<'_>, node: &NodeName) -> Result<String, Error> {
     require_component(stack, KubernetesComponent::LogServer)?;
     let query = LogQuery { node: Some(node.to_string()), lines: COLLECTED_LINES, ..LogQuery::default() };
-    let found = LogList::merge(masters.call(&query).await?.into_values(), query.lines);
+    let found = LogList::merge(masters.search_logs(&query).await?, query.lines);
 
     let is_platform =
         |source: &str| matches!(source, "agent" | "kernel") || stack.components.contains_key(source);

@@ -33,6 +33,7 @@ use castrum_state::keyring::Seeds;
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 
 use crate::access::context::ClusterAccess as _;
+use crate::access::environment::artifact_cache;
 use crate::access::fleet::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
@@ -117,7 +118,7 @@ impl<'a> Discovery<'a> {
         let trust =
             context.project.has_keyring()?.then(|| context.trust(&record.pins.cluster_id)).transpose()?;
         let authority = trust.as_ref().and_then(|trust| fingerprint(&trust.ca_pem()));
-        let has_machines = context.environment().has_machines();
+        let has_machines = context.has_machines();
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
             identified: IdentifyResults::default(),
@@ -253,7 +254,7 @@ impl<'a> Discovery<'a> {
 
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
         let Self { context, mut record, preview, identified, .. } = self;
-        if let Some(cache) = context.environment().artifact_cache()? {
+        if let Some(cache) = artifact_cache(&context.blueprint)? {
             pin_agent(&mut record.pins, &cache)?;
         }
         let record = context.platform().record_with_placeholders(Some(record));

@@ -10,7 +10,6 @@ use castrum_project::error::Error;
 use castrum_provider::{Failure, Provider};
 
 use crate::access::boot::read_log;
-use crate::access::context::ClusterAccess as _;
 use crate::access::node::NodeMachine;
 
 /// How often a followed console is read.

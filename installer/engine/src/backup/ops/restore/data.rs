@@ -141,10 +141,8 @@ pub(super) async fn restore_data(
     if list.failure.is_none()
         && let Err(error) = back_up_restored(operation, &restores).await
     {
-        frontend.note(&format!(
-            "warning: the restored data has no new backup yet: {}\nhint: run `castrum backup create`\n",
-            error.summary()
-        ));
+        frontend.warn("the restored data has no new backup yet", &error);
+        frontend.hint("run `castrum backup create`");
     }
     Ok(list)
 }

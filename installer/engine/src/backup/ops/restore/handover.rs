@@ -75,11 +75,10 @@ impl<'a> Handover<'a> {
         if !self.is_bucket_optional || error.class == ErrorClass::Refused {
             return Err(error);
         }
-        operation.frontend.note(&format!(
-            "warning: the restore continues without the backup bucket: {}\n\
-             hint: run `castrum apply` when the bucket works again, which keeps replaced masters out of it\n",
-            error.summary()
-        ));
+        operation.frontend.warn("the restore continues without the backup bucket", &error);
+        operation
+            .frontend
+            .hint("run `castrum apply` when the bucket works again, which keeps replaced masters out of it");
         Ok(())
     }
 }

@@ -14,16 +14,15 @@ use castrum_model::backup::{Backup, BackupSubject};
 use castrum_model::names::{NodeName, SiteName, Timestamp};
 use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_project::error::{Error, ErrorClass};
-use castrum_reconcile::Engine;
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
 use castrum_state::text::clean;
 use itertools::Itertools;
 
-use super::components::{choose_named, restore_components};
+use super::components::{choose_named, observe, restore_components};
 use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
-use crate::access::preview::{Preview, preview_with};
+use crate::access::preview::Preview;
 use crate::access::volumes::{can_move_volumes, ready_timeout, reassign_misplaced, volume_of};
 use crate::backup::choice::{choose_newest, refuse_recent_reset};
 use crate::backup::epoch::publish_epoch;
@@ -212,9 +211,7 @@ async fn observe_masters(
     operation: &Operation<'_>,
     record: &ClusterRecord,
 ) -> Result<(Masters, Preview), Error> {
-    let preview =
-        preview_with(operation.context, operation.frontend, Some(record.clone()), Engine::observe_for_run)
-            .await?;
+    let preview = observe(operation, record.clone()).await?;
     let Preview { desired, observed, .. } = &preview;
     let names: BTreeSet<_> = desired.masters().map(|(name, _)| name).chain(record.state.masters()).collect();
 
@@ -311,10 +308,8 @@ impl Data<'_> {
         }
 
         if let Err(error) = self.restore_images().await {
-            frontend.note(&format!(
-                "warning: the images were not restored: {}\nhint: restore an older backup of them, or push them again\n",
-                error.summary()
-            ));
+            frontend.warn("the images were not restored", &error);
+            frontend.hint("restore an older backup of them, or push them again");
         }
         let commands = self.warn_about_other_claims(&claims);
 

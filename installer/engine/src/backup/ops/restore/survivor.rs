@@ -79,10 +79,7 @@ async fn warn_of_newer_backup(operation: &Operation<'_>, salvaged: &Backup) {
             "warning: the backup `{name}` has writes that {node} never received, and this recovery loses them\n\
              hint: to keep them, delete the machines of the lost masters, and run `castrum backup restore {name}`\n"
         )),
-        Err(error) => {
-            let cause = error.summary();
-            frontend.note(&format!("warning: cannot tell whether a backup is newer than {node}: {cause}\n"));
-        }
+        Err(error) => frontend.warn(&format!("cannot tell whether a backup is newer than {node}"), &error),
     }
 }
 

@@ -11,7 +11,6 @@ use castrum_watch::pass::AlertLog;
 use serde_json::{Value, json};
 
 use crate::access::admin_router::AdminRouter;
-use crate::access::context::ClusterAccess as _;
 
 /// How long after the next pass is due an alert ends unless it is sent again. A repair can take many minutes.
 const GRACE: Duration = Duration::from_mins(30);
@@ -28,7 +27,7 @@ pub async fn send_alerts(context: &Context, log: &AlertLog, interval: Duration) 
         ends.filter_map(|((alert, message), end)| postable(alert, message, cluster, end)).collect();
 
     let component = KubernetesComponent::Alertmanager;
-    if alerts.is_empty() || !context.environment().has_machines() || !context.stack.runs(component) {
+    if alerts.is_empty() || !context.has_machines() || !context.stack.runs(component) {
         return Ok(());
     }
     AdminRouter::connect(context, &[component])

@@ -13,7 +13,6 @@ use castrum_software::kubernetes::out_of_service::delete_unless_ready;
 use castrum_watch::node::{Readiness, WatchedNode};
 
 use super::scaling::simulated_objects;
-use crate::access::context::ClusterAccess as _;
 use crate::access::deadline::within;
 use crate::access::kubernetes::kubernetes;
 
@@ -40,7 +39,7 @@ async fn ready_nodes(context: &Context) -> Result<BTreeSet<String>, Error> {
     let nodes = if context.has_kubernetes_api() {
         read_nodes(&kubernetes(context).await?.client).await?
     } else {
-        simulated_objects(context)?.nodes
+        simulated_objects(&context.project)?.nodes
     };
 
     let ready = nodes.iter().filter(|node| is_node_ready(node));

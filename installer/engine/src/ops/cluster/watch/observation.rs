@@ -6,9 +6,10 @@ use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::record::{ClusterRecord, NodeLifecycle};
 use castrum_planner::software::SoftwarePlan;
-use castrum_project::applied_inputs::other_version;
+use castrum_project::applied_inputs::{Applied, other_version};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
+use castrum_project::platform::PlatformSpec;
 use castrum_watch::alert::{Alert, WatchAlert, waiting};
 use castrum_watch::facts::Facts;
 use castrum_watch::node::{Readiness, WatchedNode};
@@ -61,7 +62,7 @@ impl Observation {
             lacks_charts: blueprint.software.keys().any(|name| !charts.contains_key(name)),
             max_unavailable: desired.limits.max_unavailable as usize,
             memory: memory.clone(),
-            obstacle: apply_obstacle(context, &record)?,
+            obstacle: apply_obstacle(context.platform(), context.applied.as_ref(), &record)?,
             causes: health.root_causes(desired, observed, &[], plan.now),
             ..plan_facts(nodes, &preview, &plan)
         };
@@ -90,17 +91,21 @@ pub(super) fn scaled_groups(blueprint: &Blueprint) -> impl Iterator<Item = (&Gro
 }
 
 /// The alert that explains why nothing may change after the last `apply`.
-fn apply_obstacle(context: &Context, record: &ClusterRecord) -> Result<Option<Alert>, Error> {
+fn apply_obstacle(
+    platform: PlatformSpec<'_>,
+    applied: Option<&Applied>,
+    record: &ClusterRecord,
+) -> Result<Option<Alert>, Error> {
     if let Some(error) = other_version(record) {
         return Ok(Some((WatchAlert::Waiting, error.summary())));
     }
-    let number = context.applied.as_ref().map(|applied| applied.number);
+    let number = applied.map(|applied| applied.number);
     let last = record.state.last_apply();
     if last.is_none_or(|last| last.is_platform_unfinished || Some(last.inputs) != number) {
         return Ok(Some(waiting("the last change has failed or was interrupted")));
     }
 
-    let local = record_with_local_programs(context.platform(), Some(record.clone()))?;
+    let local = record_with_local_programs(platform, Some(record.clone()))?;
     let message = "the last `apply` installed other builds of the nodes' programs than this machine has, so nothing is changed";
     let differs = local.is_some_and(|local| local.pins != record.pins);
     Ok(differs.then(|| (WatchAlert::Waiting, message.to_owned())))

@@ -7,12 +7,11 @@ use castrum_planner::observed::Observed;
 use castrum_planner::record::StateChange;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_state::store::Project;
 use castrum_state::text::clean;
 use castrum_transport::Limits;
 use futures_util::future::try_join_all;
 
-use super::repair::save;
-use crate::access::context::ClusterAccess as _;
 use crate::access::node::NodeAccess;
 
 const CHECK_TIMEOUT: Duration = Duration::from_mins(5);
@@ -23,7 +22,7 @@ pub(super) async fn outdated_nodes(
     observed: &Observed,
     nodes: &[NodeName],
 ) -> Result<Vec<NodeName>, Error> {
-    if !context.environment().has_machines() {
+    if !context.has_machines() {
         return Ok(nodes.to_vec());
     }
 
@@ -52,14 +51,16 @@ async fn has_updates(access: &NodeAccess<'_>, node: &NodeName) -> Result<bool, E
 
 /// A failure ends the window. The next pass then cancels the rest of the batch.
 pub(super) fn record_result(
-    context: &Context,
+    project: &Project,
     nodes: &[NodeName],
     result: Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut log = context.existing_record()?.state.os_updates().clone();
-    match result {
-        Ok(()) => log.end_batch(),
-        Err(error) => log.fail(nodes, error.summary()),
-    }
-    save(&context.project, StateChange::SetOsUpdates(log))
+    Ok(project.update_state(|record| {
+        let mut log = record.state.os_updates().clone();
+        match result {
+            Ok(()) => log.end_batch(),
+            Err(error) => log.fail(nodes, error.summary()),
+        }
+        record.state.apply(StateChange::SetOsUpdates(log));
+    })?)
 }

@@ -1,7 +1,7 @@
 //! Carries out one repair, within the policy's limits.
 
-use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_planner::plan::{Action, StepId};
+use castrum_model::names::{NodeName, ResourcePath, Role, Timestamp};
+use castrum_planner::plan::StepId;
 use castrum_planner::record::StateChange;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
@@ -141,8 +141,7 @@ async fn release_nodes(
 ) -> Result<(), Error> {
     let observed = &preview.observed;
     for node in nodes {
-        let path = observed.machine_paths().find(|path| path.name == node.as_str());
-        match path.and_then(|path| observed.machine(path)) {
+        match observed.machine_path(node).and_then(|path| observed.machine(path)) {
             None => delete_node(context, node).await?,
             Some(machine) if machine.power == PowerState::Off => {}
             Some(_) => return Err(Error::refused(format!("{node} runs again and was not replaced"))),
@@ -154,12 +153,7 @@ async fn release_nodes(
 /// The nodes that get a new machine in place of a lost one.
 fn new_machines(plan: &Plan<'_>) -> Vec<NodeName> {
     let desired = &plan.preview.desired;
-    let created = plan.report.forecast.steps().filter_map(|step| match &step.action {
-        Action::Ensure(ensure) if ensure.create && ensure.path.kind == ResourceKind::Machine => {
-            ensure.path.node()
-        }
-        _ => None,
-    });
+    let created = plan.report.forecast.created().filter_map(ResourcePath::node);
     created
         .filter(|node| !desired.state.scaling().is_joining(node))
         .filter(|node| desired.nodes.get(node).is_some_and(|node| !desired.is_existing_host(node)))

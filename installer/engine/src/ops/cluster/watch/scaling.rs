@@ -15,6 +15,7 @@ use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_provider::Clock as _;
 use castrum_software::kubernetes::autoscaling::{read_objects, record_event, unschedulable_pods};
 use castrum_state::clock::SystemClock;
+use castrum_state::store::Project;
 use castrum_watch::action::Repair;
 use castrum_watch::autoscaler::{Attempts, Decision, Group, Member, Objects, decide, due_change};
 use castrum_watch::unfinished::Snapshot;
@@ -25,7 +26,6 @@ use tokio::time::sleep;
 
 use super::observation::{scaled_groups, snapshot};
 use super::repair::save;
-use crate::access::context::ClusterAccess as _;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::preview;
 use crate::change::data_loss::observe_volumes;
@@ -231,11 +231,11 @@ async fn objects(context: &Context) -> Result<Objects, Error> {
     if context.has_kubernetes_api() {
         return Ok(read_objects(&kubernetes(context).await?.client).await?);
     }
-    simulated_objects(context)
+    simulated_objects(&context.project)
 }
 
-pub(super) fn simulated_objects(context: &Context) -> Result<Objects, Error> {
-    match std::fs::read(context.project.work_dir().join(SIMULATED_OBJECTS_FILE)) {
+pub(super) fn simulated_objects(project: &Project) -> Result<Objects, Error> {
+    match std::fs::read(project.work_dir().join(SIMULATED_OBJECTS_FILE)) {
         Ok(json) => serde_json::from_slice(&json).with_class(ErrorClass::Other),
         Err(_) => Ok(Objects::default()),
     }
