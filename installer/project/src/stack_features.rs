@@ -11,12 +11,9 @@ pub fn require_kubernetes(stack: &Stack) -> Result<KubernetesStack<'_>, Error> {
     })
 }
 
-pub fn require_component(
-    stack: &Stack,
-    component: KubernetesComponent,
-) -> Result<KubernetesStack<'_>, Error> {
-    let kubernetes = require_kubernetes(stack)?;
-    if stack.runs(component) { Ok(kubernetes) } else { Err(disabled(component.as_str())) }
+pub fn require_component(stack: &Stack, component: KubernetesComponent) -> Result<(), Error> {
+    require_kubernetes(stack)?;
+    if stack.runs(component) { Ok(()) } else { Err(disabled(component.as_str())) }
 }
 
 fn disabled(component: &str) -> Error {

@@ -227,7 +227,7 @@ pub(crate) fn clear_node_state(
             let path = file.path().display();
             // All nodes are deleted, so an unreadable keyring is only a warning.
             notifier.note(&format!(
-"warning: {error}\nhint: this keyring is no longer needed, unless you have backups; remove `{path}` before the next `castrum apply`\n"
+                "warning: {error}\nhint: this keyring is no longer needed, unless you have backups; remove `{path}` before the next `castrum apply`\n"
             ));
             return Ok(());
         }
