@@ -31,7 +31,7 @@ ALL_PROVIDERS := local libvirt metal $(CLOUDS)
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
-NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh servers teams distributions software catalog volumes backups sources conformance vm platforms
+NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh servers teams defaults distributions software catalog volumes backups sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
 SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot wireguard
 

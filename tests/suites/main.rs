@@ -15,6 +15,7 @@ mod chaos;
 #[path = "clouds-boot/mod.rs"]
 mod clouds_boot;
 mod conformance;
+mod defaults;
 mod distributions;
 mod e2e;
 mod kubernetes;
