@@ -75,6 +75,7 @@ impl Cluster {
             backup: None,
             alerts: Alerts::default(),
             https: None,
+            maintenance: None,
             watch: castrum_config::watch::WatchPolicy::default(),
         };
         Self { blueprint, stack, record }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::backup::BackupSettings;
 use castrum_model::hooks::Hooks;
 use castrum_model::https::Https;
+use castrum_model::maintenance::MaintenanceWindow;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::os::Architecture;
@@ -63,11 +64,18 @@ pub struct Blueprint {
     #[serde(default, skip_serializing_if = "Alerts::is_empty")]
     pub alerts: Alerts,
     pub https: Option<Https>,
+    /// The field as written. [`Blueprint::maintenance_window`] also reads its former name.
+    pub maintenance: Option<MaintenanceWindow>,
     #[serde(default)]
     pub watch: WatchPolicy,
 }
 
 impl Blueprint {
+    /// The window for unattended reboots and updates.
+    pub fn maintenance_window(&self) -> Option<&MaintenanceWindow> {
+        self.maintenance.as_ref().or(self.watch.os_updates.as_ref())
+    }
+
     /// Returns the zones of a site: first those in the site's settings, then those that only its groups list.
     pub fn zones(&self, site: &SiteName) -> Vec<String> {
         let listed = self.sites.get(site).map_or_default(|declared| declared.common_settings().zones);

@@ -55,6 +55,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.unsupported_access();
         validator.state();
         validator.backup();
+        validator.maintenance_window();
         validator.watch_on_masters();
         validator.mirrors();
         validator.software();
@@ -328,6 +329,7 @@ impl<'a> Validator<'a> {
             backup: raw.backup.clone(),
             alerts: raw.alerts.clone(),
             https: raw.https.clone(),
+            maintenance: raw.maintenance.clone(),
             watch: raw.watch.clone(),
         };
         if let Some((on_masters, state)) = raw.watch.on_masters.as_ref().zip(raw.state.as_ref()) {

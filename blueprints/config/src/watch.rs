@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::names::Timestamp;
+use castrum_model::maintenance::MaintenanceWindow;
 use castrum_model::settings::Settings;
-use croner::Cron;
-use jiff::tz::Offset;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -30,25 +28,9 @@ pub struct WatchPolicy {
     pub max_unhealthy_percent: u64,
     /// `restoreVolumes.maxBackupAge`. `None` permits no restore.
     pub max_backup_age_seconds: Option<u64>,
+    /// The former name of `maintenance`. Read it through [`crate::blueprint::Blueprint::maintenance_window`].
     pub os_updates: Option<MaintenanceWindow>,
     pub on_masters: Option<OnMasters>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MaintenanceWindow {
-    /// When the window opens, as a cron expression in UTC.
-    pub schedule: String,
-    pub duration_seconds: u32,
-}
-
-impl MaintenanceWindow {
-    /// When the window opened; `None` if it is closed at `now`.
-    pub fn opened_at(&self, now: Timestamp) -> Option<Timestamp> {
-        let time = Offset::UTC.to_datetime(jiff::Timestamp::from_second((now.0 / 1000).cast_signed()).ok()?);
-        let opened = self.schedule.parse::<Cron>().ok()?.find_previous_occurrence(&time, true).ok()?;
-        let opened = Timestamp(Offset::UTC.to_timestamp(opened).ok()?.as_millisecond().try_into().ok()?);
-        (now.since(opened) < u64::from(self.duration_seconds) * 1000).then_some(opened)
-    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,21 +64,5 @@ impl OnMasters {
         let clouds = sites.filter(|site| CLOUD_PROVIDERS.contains(&site.provider.as_str()));
         settings.extend(clouds.map(|site| (site.provider.clone(), Value::Bool(true))));
         settings
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn window_is_open_for_its_duration_also_across_midnight() {
-        let window = MaintenanceWindow { schedule: "0 23 * * SAT".to_owned(), duration_seconds: 2 * 3600 };
-        // 1970-01-03 was a Saturday.
-        let opening = Timestamp((2 * 24 + 23) * 3_600_000);
-
-        let offsets = [0, 1, 2 * 3_600_000 - 1, 2 * 3_600_000, 7 * 24 * 3_600_000 - 1];
-        let is_open = offsets.map(|offset| window.opened_at(opening.plus(offset)) == Some(opening));
-        assert_eq!(is_open, [true, true, true, false, false]);
     }
 }

@@ -10,6 +10,7 @@ pub mod diagnostic;
 pub mod hooks;
 pub mod https;
 pub mod keys;
+pub mod maintenance;
 pub mod manifest;
 pub mod membership;
 pub mod names;

@@ -1,4 +1,4 @@
-//! The settings on which only `castrum watch` acts: a group's `autoscale`, and `watch.onMasters`.
+//! The settings for unattended operation: a group's `autoscale`, the maintenance window and `watch.onMasters`.
 
 use castrum_model::diagnostic::quote;
 use castrum_model::names::Role;
@@ -44,6 +44,15 @@ impl Validator<'_> {
         for (key, _, hint) in conflicts.into_iter().filter(|(_, is_conflict, _)| *is_conflict) {
             let message = format!("a group with this `{key}` cannot have `autoscale`");
             self.key_error(Code::Conflict, steps!["groups", name, key], &message, hint);
+        }
+    }
+
+    pub(super) fn maintenance_window(&mut self) {
+        let former = steps!["watch", "osUpdates"];
+        if self.document.contains(former) && self.document.contains(steps!["maintenance"]) {
+            let message =
+                "`watch.osUpdates` is the former name of `maintenance`, and a cluster has only one window";
+            self.key_error(Code::Conflict, former, message, "remove `watch.osUpdates`");
         }
     }
 

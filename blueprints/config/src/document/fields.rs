@@ -5,6 +5,7 @@ mod autoscale;
 mod backup;
 mod host;
 mod https;
+mod maintenance;
 mod watch;
 
 use castrum_model::diagnostic::did_you_mean;
@@ -210,6 +211,7 @@ pub(crate) static BLUEPRINT: Record = Record {
         backup::BACKUP_FIELD,
         alerts::ALERTS_FIELD,
         https::HTTPS_FIELD,
+        maintenance::MAINTENANCE_FIELD,
         watch::WATCH_FIELD,
     ],
 };

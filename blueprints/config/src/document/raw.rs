@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::backup::{BackupSettings, Retention};
 use castrum_model::hooks::Hooks;
 use castrum_model::https::Https;
+use castrum_model::maintenance::MaintenanceWindow;
 use castrum_model::names::Role;
 use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
@@ -31,7 +32,7 @@ use crate::blueprint::{
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
 use crate::software::{Release, ReleaseSource, RepositoryCredentials};
-use crate::watch::{MaintenanceWindow, OnMasters, WatchPolicy};
+use crate::watch::{OnMasters, WatchPolicy};
 
 const DEFAULT_RETENTION: Retention = Retention { last: 3, daily: 7, weekly: 4, monthly: 6 };
 
@@ -57,6 +58,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) backup: Option<BackupSettings>,
     pub(crate) alerts: Alerts,
     pub(crate) https: Option<Https>,
+    pub(crate) maintenance: Option<MaintenanceWindow>,
     pub(crate) watch: WatchPolicy,
 }
 
@@ -267,6 +269,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         backup: read_backup(view.record("backup")),
         alerts: read_alerts(view.record("alerts")),
         https: read_https(view.record("https")),
+        maintenance: read_window(view.record("maintenance")),
         watch: read_watch(view.record("watch")),
     };
     ssh::with_defaults(view, blueprint)

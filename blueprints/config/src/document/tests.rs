@@ -425,6 +425,8 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("https.email", "ops@example.org", "dev@example.org"),
         ("https.server", "ops@example.org", "ops@example.org, server: https://ca/dir"),
         ("https.caFile", "ops@example.org", "ops@example.org, caFile: ./ca.pem"),
+        ("maintenance.schedule", "groups:", "maintenance: { schedule: '@daily' }\ngroups:"),
+        ("maintenance.duration", "groups:", "maintenance: { schedule: '@daily', duration: 1h }\ngroups:"),
         ("watch.rebootAfter", "groups:", "watch: { rebootAfter: 1s }\ngroups:"),
         ("watch.replaceAfter", "groups:", "watch: { replaceAfter: 1s }\ngroups:"),
         ("watch.maxReplacementsPerDay", "groups:", "watch: { maxReplacementsPerDay: 0 }\ngroups:"),

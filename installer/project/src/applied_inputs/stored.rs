@@ -11,13 +11,13 @@ use castrum_config::host::HostConfig;
 use castrum_config::{blueprint, document, open_port, software, watch};
 use castrum_model::backup::{self, Retention};
 use castrum_model::hooks::Hooks;
-use castrum_model::https;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::Port;
 use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ListedHost, Size};
 use castrum_model::settings::Settings;
+use castrum_model::{https, maintenance};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 use serde_with::{DeserializeAs, SerializeAs, serde_as};
@@ -44,9 +44,10 @@ adapters!(blueprint: Access, AlertTarget, Alerts, Autoscale, Blueprint, CustomCh
 adapters!(blueprint: ObjectStoreKind, PreflightConfig, Site, SourceOverride, StackConfig, StateBackendConfig);
 adapters!(document: Variable);
 adapters!(https: Https);
+adapters!(maintenance: MaintenanceWindow);
 adapters!(open_port: OpenPort, PortSource);
 adapters!(software: BundleConfig, ChartRef, Release, ReleaseSource, RepositoryCredentials, SecretSource);
-adapters!(watch: MaintenanceWindow, OnMasters, WatchPolicy);
+adapters!(watch: OnMasters, WatchPolicy);
 
 #[serde_as]
 #[derive(Serialize, Deserialize)]
@@ -90,6 +91,9 @@ pub(super) struct Blueprint {
     alerts: blueprint::Alerts,
     #[serde_as(as = "Option<Https>")]
     https: Option<https::Https>,
+    #[serde_as(as = "Option<MaintenanceWindow>")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    maintenance: Option<maintenance::MaintenanceWindow>,
     #[serde_as(as = "WatchPolicy")]
     watch: watch::WatchPolicy,
 }
@@ -372,13 +376,13 @@ struct WatchPolicy {
     max_unhealthy_percent: u64,
     max_backup_age_seconds: Option<u64>,
     #[serde_as(as = "Option<MaintenanceWindow>")]
-    os_updates: Option<watch::MaintenanceWindow>,
+    os_updates: Option<maintenance::MaintenanceWindow>,
     #[serde_as(as = "Option<OnMasters>")]
     on_masters: Option<watch::OnMasters>,
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(remote = "watch::MaintenanceWindow")]
+#[serde(remote = "maintenance::MaintenanceWindow")]
 struct MaintenanceWindow {
     schedule: String,
     duration_seconds: u32,

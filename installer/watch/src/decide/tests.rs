@@ -1,4 +1,4 @@
-use castrum_config::watch::MaintenanceWindow;
+use castrum_model::maintenance::MaintenanceWindow;
 use castrum_model::names::ResourcePath;
 use castrum_planner::record::DownNode;
 

@@ -1,5 +1,6 @@
 //! The fields of the `watch` section.
 
+use super::maintenance::WINDOW;
 use crate::document::formats::StringFormat;
 use crate::document::types::{Field, Presence, Record, Shape};
 
@@ -54,9 +55,9 @@ static WATCH: Record = Record {
         },
         Field {
             key: "osUpdates",
-            shape: Shape::Record(&OS_UPDATES),
-            presence: Presence::Optional("only `castrum upgrade --os` installs updates"),
-            description: "The maintenance window in which nodes install their distribution's updates, and reboot if those need it.",
+            shape: Shape::Record(&WINDOW),
+            presence: Presence::Optional("`maintenance` names the window"),
+            description: "The former name of `maintenance`. A blueprint has only one of the two.",
             example: "{ schedule: \"0 3 * * SUN\" }",
         },
         Field {
@@ -66,26 +67,6 @@ static WATCH: Record = Record {
             description: "Runs `castrum watch` on every master. It needs the `state` section. Every administrator of the cluster \
                  can then read the keyring and these credentials.",
             example: "{ credentials: { GOOGLE_APPLICATION_CREDENTIALS: \"file:watch.json\" } }",
-        },
-    ],
-};
-
-static OS_UPDATES: Record = Record {
-    title: "a maintenance window",
-    fields: &[
-        Field {
-            key: "schedule",
-            shape: Shape::Text(StringFormat::Schedule),
-            presence: Presence::Required,
-            description: "When the window opens, as a cron expression in UTC.",
-            example: "\"0 3 * * SUN\"",
-        },
-        Field {
-            key: "duration",
-            shape: Shape::Text(StringFormat::Duration),
-            presence: Presence::Default("4h"),
-            description: "How long the window stays open. A batch of nodes that has begun may finish later.",
-            example: "2h",
         },
     ],
 };
