@@ -75,12 +75,6 @@ fn compare(
         }
     }
 
-    let batch = desired.state.os_updates().batch();
-    for deployment in deployed.components.values_mut() {
-        deployment.updating_os =
-            deployment.differing.values().flat_map(|nodes| nodes.intersection(batch)).count();
-    }
-
     let undeclared = observed.nodes.keys().filter(|name| !desired.nodes.contains_key(*name));
     for status in undeclared.filter_map(status_of) {
         deployed.add_unknown(status.components.keys());

@@ -552,7 +552,7 @@ pub fn resolve(
         previous_variants: Arc::new(previous_variants(pins)),
         limits,
         os_update: pins.os_update,
-        os_update_seconds: if record.is_updating_os() || !record.state.os_updates().batch().is_empty() {
+        os_update_seconds: if record.is_updating_os() {
             OS_UPDATE_SECONDS.saturating_add(blueprint.limits.boot_seconds)
         } else {
             0

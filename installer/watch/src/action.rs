@@ -8,7 +8,7 @@ use castrum_planner::record::{ClusterState, StateChange};
 /// The next step of a pass. Each `Observe` action fills in a part of the facts that is too costly to gather in advance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Ends the additions, removals and OS updates that earlier runs have left unfinished.
+    /// Ends the additions and removals that earlier runs have left unfinished.
     EndEarlierRuns,
     /// Asks Kubernetes about the nodes that are down.
     ObserveReadiness,
@@ -19,8 +19,6 @@ pub enum Action {
     ObserveDemand { may_remove: bool },
     /// Plans the releases.
     ObserveSoftware,
-    /// Asks the nodes whether they have OS updates.
-    ObserveOsUpdates(Vec<NodeName>),
     /// Ends the pass if it succeeds.
     Reboot(NodeName),
     /// Ends the pass.
@@ -44,8 +42,6 @@ pub enum Repair {
     AddNodes(Vec<NodeName>),
     /// Removes nodes that are no longer needed.
     RemoveNodes(Vec<NodeName>),
-    /// Begins or continues the OS update of a batch.
-    UpdateOs(Vec<NodeName>),
 }
 
 impl Repair {
@@ -56,7 +52,6 @@ impl Repair {
             Self::Restore => "restored the lost volumes".to_owned(),
             Self::AddNodes(nodes) => format!("added {} for unschedulable pods", nodes.join(", ")),
             Self::RemoveNodes(nodes) => format!("removed the unneeded {}", nodes.join(", ")),
-            Self::UpdateOs(nodes) => format!("updated the OS of {}", nodes.join(", ")),
             Self::Relocate { successors } => {
                 let pairs = successors.iter().map(|(node, successor)| format!("{node} with {successor}"));
                 format!("replaced {} in another zone", pairs.collect::<Vec<_>>().join(", "))
@@ -73,11 +68,6 @@ impl Repair {
             Self::Platform { .. } | Self::Software | Self::Restore => return None,
             Self::Replace(node) => {
                 return Some(StateChange::MarkForReplacement { node: node.clone(), requested: true });
-            }
-            Self::UpdateOs(nodes) => {
-                let mut log = state.os_updates().clone();
-                log.begin(nodes);
-                return Some(StateChange::SetOsUpdates(log));
             }
             Self::Relocate { successors } => {
                 for (node, successor) in successors {

@@ -25,7 +25,6 @@ pub enum WatchAlert {
     RepairFailed,
     /// The named group cannot grow now.
     ScalingFailed(GroupName),
-    OsUpdateFailed,
     /// A problem with the backups of the named subject.
     Backup(ProblemKind, String),
     CheckFailed,
@@ -40,9 +39,7 @@ impl WatchAlert {
     /// The label that tells alerts of one name apart. `None` for the alerts that the stack's own rules raise too.
     pub fn subject(&self) -> Option<&str> {
         match self {
-            Self::Paused | Self::Waiting | Self::RepairFailed | Self::OsUpdateFailed | Self::CheckFailed => {
-                Some("")
-            }
+            Self::Paused | Self::Waiting | Self::RepairFailed | Self::CheckFailed => Some(""),
             Self::ScalingFailed(group) => Some(group.as_str()),
             Self::NodeDown(node) | Self::NodeUnhealthy(node) => Some(node.as_str()),
             Self::ReleaseUnhealthy(release) => Some(release),

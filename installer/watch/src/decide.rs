@@ -7,9 +7,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use castrum_config::watch::WatchPolicy;
-use castrum_model::names::{NodeName, Role, Timestamp};
+use castrum_model::names::Timestamp;
 use castrum_planner::health::ClusterHealth;
-use castrum_planner::record::{OsUpdateLog, StateChange};
+use castrum_planner::record::StateChange;
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 
 use crate::action::{Action, Repair};
@@ -32,8 +32,8 @@ pub struct Decision {
     pub memory: Memory,
 }
 
-/// Decides what a pass does next. In this order: the current batch of OS updates, reboots, machines and components, new
-/// nodes, volumes and releases, unneeded nodes, and further OS updates.
+/// Decides what a pass does next. In this order: reboots, machines and components, new nodes, volumes and releases, and
+/// unneeded nodes.
 pub fn decide(facts: &Facts, policy: &WatchPolicy, now: Timestamp) -> Decision {
     let mut decision = Decision { memory: facts.memory.clone(), ..Decision::default() };
     decision.action = decision.next_action(facts, policy, now);
@@ -51,7 +51,7 @@ impl Decision {
             return Some(Action::EndEarlierRuns);
         }
         self.pass.alerts.extend(hold.into_iter().chain(obstacle.clone()));
-        self.report_recorded_failures(facts, policy, now);
+        self.report_scaling_failures(facts, now);
 
         let mut log = state.repairs().clone();
         if let Some(message) = self.pass.alerts.get_mut(&WatchAlert::Paused) {
@@ -78,22 +78,15 @@ impl Decision {
             let alert = WatchAlert::NodeDown(node.name.clone());
             self.pass.alerts.extend(state.alert(node).map(|message| (alert, message)));
         }
-        if may_repair { self.next_repair(facts, &states, policy, now) } else { None }
+        if may_repair { self.next_repair(facts, &states, now) } else { None }
     }
 
     fn next_repair(
         &mut self,
         facts: &Facts,
         states: &[(&WatchedNode, NodeState)],
-        policy: &WatchPolicy,
         now: Timestamp,
     ) -> Option<Action> {
-        // A node that installs updates may be down for its own reboot.
-        let batch = facts.state.os_updates().batch();
-        if !batch.is_empty() {
-            return Some(Action::Run(Repair::UpdateOs(batch.iter().cloned().collect())));
-        }
-
         let mut needed = Vec::from_iter(relocation(facts, now));
         for (WatchedNode { name, .. }, state) in states {
             match (state, facts.failed_reboots.get(name)) {
@@ -126,13 +119,7 @@ impl Decision {
                 needed.extend(self.unless_failed(plan).and_then(|plan| self.software_repair(plan)));
             }
         }
-        if let Some(repair) = self.memory.next_repair(needed).or(scaling) {
-            return Some(Action::Run(repair));
-        }
-
-        let is_release = |alert: &WatchAlert| matches!(alert, WatchAlert::ReleaseUnhealthy(_));
-        let may_update = is_intact && self.pass.problems.iter().all(is_release);
-        if may_update { self.next_os_update(facts, policy, now) } else { None }
+        self.memory.next_repair(needed).or(scaling).map(Action::Run)
     }
 
     fn raise(&mut self, alert: WatchAlert, message: String) {
@@ -144,8 +131,8 @@ impl Decision {
         result.as_ref().map_err(|error| self.raise(WatchAlert::CheckFailed, error.clone())).ok()
     }
 
-    /// Raises the alerts for the failures of scaling and of OS updates, which the state remembers.
-    fn report_recorded_failures(&mut self, facts: &Facts, policy: &WatchPolicy, now: Timestamp) {
+    /// Raises the alerts for the failures of scaling, which the state remembers.
+    fn report_scaling_failures(&mut self, facts: &Facts, now: Timestamp) {
         for name in &facts.scaled_groups {
             let everywhere = facts.state.scaling().pause_cause(name, now).map(|cause| format!(": {cause}"));
             let zones = facts.state.scaling().paused_zones(name, now).into_iter();
@@ -156,11 +143,6 @@ impl Decision {
                 let message = format!("the group {name} has failed to grow{}", causes.join(";"));
                 self.raise(WatchAlert::ScalingFailed(name.clone()), message);
             }
-        }
-
-        if let (Some(_), Some(cause)) = (&policy.os_updates, facts.state.os_updates().failure()) {
-            let message = format!("OS updates have stopped until the next window: {cause}");
-            self.raise(WatchAlert::OsUpdateFailed, message);
         }
     }
 
@@ -193,42 +175,6 @@ impl Decision {
         self.pass.alerts.extend(hold);
         is_needed.then_some(Repair::Software)
     }
-
-    /// Gives the next nodes their turn in the maintenance window, and updates those that need it.
-    fn next_os_update(&mut self, facts: &Facts, policy: &WatchPolicy, now: Timestamp) -> Option<Action> {
-        let window = policy.os_updates.as_ref()?;
-        let mut log = facts.state.os_updates().clone();
-        log.open_window(window.opened_at(now)?, window.duration_seconds);
-        log.retain(|name| facts.nodes.iter().any(|node| node.name == *name));
-        let batch = next_batch(facts, &log);
-        if log.failure().is_some() || batch.is_empty() {
-            return None;
-        }
-
-        let Some(outdated) = &facts.outdated_nodes else { return Some(Action::ObserveOsUpdates(batch)) };
-        match outdated {
-            Ok(outdated) => log.take_turn(batch.into_iter().filter(|node| !outdated.contains(node))),
-            Err(error) => log.fail(&batch, error.clone()),
-        }
-        self.change = Some(StateChange::SetOsUpdates(log));
-        let outdated = outdated.clone().unwrap_or_default();
-        (!outdated.is_empty()).then_some(Action::Run(Repair::UpdateOs(outdated)))
-    }
-}
-
-/// One master, or else as many agents of one group as may be unavailable. A cordoned node is left to its operator.
-fn next_batch(facts: &Facts, log: &OsUpdateLog) -> Vec<NodeName> {
-    let is_due = |name: &NodeName| !log.is_checked(name) && !facts.state.cordons().contains_key(name);
-    let due = || facts.nodes.iter().filter(|node| is_due(&node.name) && !log.deferred().contains(&node.name));
-    let Some(first) = due().next() else {
-        return log.deferred().iter().filter(|name| is_due(name)).take(1).cloned().collect();
-    };
-    if let Some(master) = due().find(|node| node.role == Role::Master) {
-        return vec![master.name.clone()];
-    }
-
-    let batch = due().filter(|node| node.group == first.group).take(facts.max_unavailable);
-    batch.map(|node| node.name.clone()).collect()
 }
 
 /// Gives each reclaimed node in a paused zone a successor from the zone with the most spare nodes. A node's name decides its

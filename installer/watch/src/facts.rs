@@ -30,7 +30,6 @@ pub struct Facts {
     pub namespaces: BTreeMap<String, String>,
     /// Whether the stored inputs lack the chart of a release.
     pub lacks_charts: bool,
-    pub max_unavailable: usize,
     /// The state when the cluster was observed, with the timers and the budget.
     pub state: ClusterState,
     /// The memory when the pass began.
@@ -50,8 +49,6 @@ pub struct Facts {
     /// The addition or the removal that the autoscaler finds due.
     pub scaling: Answer<Option<Repair>>,
     pub software: Answer<SoftwarePlan>,
-    /// Those of the asked nodes that have OS updates, or need a reboot.
-    pub outdated_nodes: Answer<Vec<NodeName>>,
     /// The nodes that this pass has failed to reboot, with the error. There is none if the provider cannot reboot machines.
     pub failed_reboots: BTreeMap<NodeName, Option<String>>,
 }

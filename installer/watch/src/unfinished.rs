@@ -1,14 +1,12 @@
-//! Judges the additions, removals and OS updates that a run has begun, whether it has ended, failed or was stopped.
+//! Judges the additions and removals that a run has begun, whether it has ended, failed or was stopped.
 
 use castrum_config::blueprint::NodeKind;
-use castrum_config::watch::WatchPolicy;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
-use castrum_planner::change::DeployedVersions;
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
-use castrum_planner::record::{JoiningNode, LeavingNode, OsUpdateLog, ScalingLog};
+use castrum_planner::record::{JoiningNode, LeavingNode, ScalingLog};
 
 use crate::action::Repair;
 
@@ -59,27 +57,6 @@ impl Snapshot<'_> {
         }
         // A person's `apply` could come before the next pass, and would repeat the change.
         (failed, self.end_scaling(log))
-    }
-
-    /// After a failure, cancels the OS updates that have not finished. After the window, cancels those that have not begun.
-    pub fn end_os_updates(self, deployed: &DeployedVersions, policy: &WatchPolicy) -> OsUpdateLog {
-        let Self { desired, observed, now } = self;
-        let mut log = desired.state.os_updates().clone();
-        let is_open = policy.os_updates.as_ref().is_some_and(|window| window.opened_at(now).is_some());
-        let has_failed = log.failure().is_some();
-
-        for node in desired.state.os_updates().batch() {
-            let heartbeat = observed.recent_heartbeat(node, &desired.limits, now);
-            let is_finished = heartbeat.is_some() && deployed.differing_on(node).next().is_none();
-            let has_begun = heartbeat.is_none_or(|heartbeat| heartbeat.status.updating_os);
-            if !is_finished && (has_failed || (!is_open && !has_begun)) {
-                log.cancel(node);
-            }
-        }
-        if has_failed {
-            log.end_batch();
-        }
-        log
     }
 
     /// Whether the node has a running machine that may still be booting or installing.

@@ -2,13 +2,9 @@
 
 use std::cell::LazyCell;
 
-use super::watch::await_output;
 use super::{DESTROY, PAIR, host_settings};
 use crate::kubernetes::printed;
-use crate::world::{
-    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until, run_scenarios, scenario,
-    setup,
-};
+use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup};
 
 /// Installs version 1 of a package, and offers version 2, which asks agent nodes to reboot.
 pub const OFFER_UPDATE: &str = r#"set -e
@@ -43,8 +39,6 @@ fn os_updates_and_host_settings_reach_the_nodes() {
             scenario("failed update", &failed_update_is_rolled_back),
             scenario("update", &|world| only_the_nodes_that_need_it_reboot(world, &first_boot)),
             scenario("pending reboot", &pending_reboot_is_reported_and_done).needs(&["update"]),
-            scenario("window", &window_updates_only_the_nodes_that_need_it).needs(&["update"]),
-            scenario("failed window", &failed_update_ends_the_window).needs(&["window"]),
             scenario("host settings", &host_settings::settings_are_applied),
             scenario("host drift", &host_settings::drift_is_repaired).needs(&["host settings"]),
             scenario("changed host settings", &host_settings::sysctl_is_changed).needs(&["host settings"]),
@@ -97,68 +91,6 @@ fn pending_reboot_is_reported_and_done(world: &TestCluster) {
     assert!(after[0] != before[0] && after[1] == before[1], "{before:?} {after:?}");
     assert!(!world.run_ok(&["status"]).stdout.contains("reboot"));
     world.assert_converged();
-}
-
-/// Runs `watch` with a window that opens every minute, until it has printed `expected` and then `await_more` has returned.
-fn watch_in_window(world: &TestCluster, expected: &str, await_more: &dyn Fn(&RunningProcess)) {
-    let section = "watch: { osUpdates: { schedule: '* * * * *', duration: 1m } }\nrollout:";
-    world.edit("rollout:", section);
-    world.apply_ok();
-
-    let watch = world.start(&["watch", "--interval", "1s"]);
-    await_output(&watch, expected);
-    await_more(&watch);
-    watch.interrupt();
-    assert_eq!(watch.wait(SETTLE_TIMEOUT).code, 0);
-
-    world.edit(section, "rollout:");
-    world.apply_ok();
-}
-
-fn probe_version(world: &TestCluster, node: &str) -> String {
-    world.exec(node, "dpkg-query --show --showformat='${Version}' probe")
-}
-
-/// Changes when the node reboots, or a component restarts.
-fn component_starts(world: &TestCluster, node: &str) -> String {
-    world.exec(node, "systemctl show --property=InvocationID 'castrum-*.service'")
-}
-
-fn window_updates_only_the_nodes_that_need_it(world: &TestCluster) {
-    let before = boot_ids(world);
-    let agent_starts = component_starts(world, "agents-1");
-    world.exec("masters-1", &OFFER_UPDATE.replace("grep -q agents", "true"));
-    let mark_checks =
-        r#"echo 'APT::Update::Pre-Invoke { "touch /run/checked"; };' >/etc/apt/apt.conf.d/mark"#;
-    world.exec("agents-1", mark_checks);
-
-    watch_in_window(world, "updated the OS of masters-1", &|_| {
-        poll_until(SETTLE_TIMEOUT, "the agent's turn", || {
-            ok_if(world.exec("agents-1", "ls /run").contains("checked"))
-        });
-    });
-    assert_eq!(probe_version(world, "masters-1"), "2");
-    assert_ne!(boot_ids(world)[0], before[0], "the only master did not reboot");
-    assert_eq!(component_starts(world, "agents-1"), agent_starts);
-    world.assert_converged();
-}
-
-fn failed_update_ends_the_window(world: &TestCluster) {
-    world.exec("agents-1", OFFER_UPDATE);
-    world.exec("masters-1", &format!("{OFFER_UPDATE}\necho damaged >probe.deb"));
-
-    watch_in_window(world, "alert os-update-failed firing", &|_| {});
-    assert_eq!(probe_version(world, "agents-1"), "1");
-    world.assert_converged();
-
-    // In the next window, the node that has failed comes last.
-    watch_in_window(world, "updated the OS of agents-1", &|watch| {
-        poll_until(APPLY_TIMEOUT, "the master's turn", || {
-            let output = watch.output(0).stderr;
-            ok_if(output.rfind("os-update-failed firing") > output.find("updated the OS"))
-        });
-    });
-    assert_eq!(probe_version(world, "agents-1"), "2");
 }
 
 fn package_is_installed_after_another_program_releases_the_lock(world: &TestCluster) {

@@ -55,7 +55,7 @@ fn simulate(project: Project, days: u64, max_hours_between_events: u64) {
     }
     cluster.assert_converged();
     println!("{:?}", cluster.actions);
-    for action in ["added", "removed", "replaced", "updated"] {
+    for action in ["added", "removed", "replaced"] {
         assert!(cluster.actions.contains_key(action), "no pass {action} a node");
     }
 }
@@ -121,7 +121,7 @@ impl Cluster {
                 "fixed": { "role": "agent" },
             },
             "software": { "db": { "chart": "castrum/postgresql", "values": { "storage": "1Gi" } } },
-            "watch": { "maxReplacementsPerDay": BUDGET, "osUpdates": { "schedule": "0 3 1,8,15,22,29 * *", "duration": "12h" } },
+            "watch": { "maxReplacementsPerDay": BUDGET },
         });
         self.project.apply(&blueprint);
         self.observe();

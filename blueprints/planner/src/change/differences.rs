@@ -85,10 +85,6 @@ impl ComponentComparison<'_> {
         if applied.is_empty() && differing > 0 {
             return vec![self.unrecorded()];
         }
-        if deployment.updating_os > 0 {
-            let update = Difference::new(Attribute::OperatingSystem, self.process_impact(), OS_UPDATE);
-            worst.insert(Attribute::OperatingSystem, update);
-        }
         let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.outside_difference());
         let keys = (deployment.rekeyed > 0 && !worst.contains_key(&Attribute::Credentials))
             .then(|| Difference::new(Attribute::Credentials, self.process_impact(), KEYS));

@@ -100,8 +100,6 @@ pub struct ComponentDeployment {
     pub differing: BTreeMap<GroupName, BTreeSet<NodeName>>,
     /// How many of the differing nodes get new certificates and keys that the component reads.
     pub rekeyed: usize,
-    /// How many of the differing nodes install OS updates in a maintenance window.
-    pub updating_os: usize,
     /// How many nodes run the desired configuration.
     pub up_to_date: usize,
     /// How many unreachable or undeclared nodes may run the component.

@@ -129,8 +129,6 @@ pub enum StateChange {
     SetRepairs(RepairLog),
     /// Records the nodes and the timers of the autoscaler.
     SetScaling(ScalingLog),
-    /// Records the progress of the OS updates in the maintenance window.
-    SetOsUpdates(OsUpdateLog),
     /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
@@ -374,7 +372,6 @@ impl ClusterState {
             StateChange::SetLastApply(last) => self.last_apply = Some(last.into()),
             StateChange::SetRepairs(log) => *self.repairs = log,
             StateChange::SetScaling(log) => *self.scaling = log,
-            StateChange::SetOsUpdates(log) => *self.os_updates = log,
             StateChange::Reset => *self = Self::default(),
         }
     }

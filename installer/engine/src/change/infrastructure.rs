@@ -82,9 +82,9 @@ pub(super) fn policy_values(blueprint: &Blueprint) -> Fields {
         "maxUnhealthy": format!("{}%", policy.max_unhealthy_percent),
         "restoreVolumes": { "maxBackupAge": policy.max_backup_age_seconds.map(duration) },
     }));
-    if let Some(window) = &policy.os_updates {
+    if let Some(window) = blueprint.maintenance_window() {
         let length = duration(window.duration_seconds.into());
-        values.extend(fields(&json!({ "osUpdates": { "schedule": window.schedule, "duration": length } })));
+        values.extend(fields(&json!({ "maintenance": { "schedule": window.schedule, "duration": length } })));
     }
     for (name, autoscale) in scaled {
         values.extend(fields(&json!({ "autoscale": { name.as_str(): autoscale } })));

@@ -1,5 +1,4 @@
-use castrum_model::maintenance::MaintenanceWindow;
-use castrum_model::names::ResourcePath;
+use castrum_model::names::{NodeName, ResourcePath};
 use castrum_planner::record::DownNode;
 
 use super::*;
@@ -145,22 +144,5 @@ fn timers_are_saved_once_and_not_after_a_failed_apply() {
         let change = decide(&facts, &policy(), NOW).change;
         let has_timer = matches!(change, Some(StateChange::SetRepairs(log)) if log.has_timer(&name(3)));
         assert_eq!(has_timer, is_saved, "{has_health} {has_obstacle}");
-    }
-}
-
-#[test]
-fn os_updates_begin_with_one_master_while_no_node_is_down() {
-    let window = MaintenanceWindow { schedule: "30 0 * * *".to_owned(), duration_seconds: 7200 };
-    let policy = WatchPolicy { os_updates: Some(window), ..policy() };
-    let master = vec![name(0)];
-    for (down, outdated_nodes, expected) in [
-        (vec![], None, Some(Action::ObserveOsUpdates(master.clone()))),
-        (vec![], Some(Ok(master.clone())), Some(Action::Run(Repair::UpdateOs(master)))),
-        (vec![], Some(Ok(Vec::new())), None),
-        (vec![], Some(Err("no mirror".to_owned())), None),
-        (vec![3], None, None),
-    ] {
-        let decision = decide(&Facts { outdated_nodes, ..observed(&down) }, &policy, NOW);
-        assert_eq!(decision.action, expected);
     }
 }

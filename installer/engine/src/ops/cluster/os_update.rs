@@ -1,6 +1,5 @@
 //! OS updates: numbers the update in the state, and rolls that number out like any other change.
 
-use castrum_planner::record::StateChange;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 
@@ -19,10 +18,6 @@ pub async fn update_os(context: &Context, frontend: &dyn Frontend) -> Result<App
             Error::refused("the cluster has no nodes to update").hint("create it with `castrum apply`")
         );
     }
-
-    let mut log = next.state.os_updates().clone();
-    log.clear_failure();
-    next.state.apply(StateChange::SetOsUpdates(log));
 
     let retry = next.is_updating_os();
     if retry {

@@ -6,7 +6,6 @@
 mod alerts;
 mod node_objects;
 mod observation;
-mod os_updates;
 mod repair;
 mod scaling;
 
@@ -103,8 +102,6 @@ impl Watch {
                 Action::EndEarlierRuns => {
                     let scaling = cluster.end_scaling(facts.state.scaling().clone());
                     save(project, StateChange::SetScaling(scaling))?;
-                    let os_updates = cluster.end_os_updates(&plan.deployed_versions, &blueprint.watch);
-                    save(project, StateChange::SetOsUpdates(os_updates))?;
 
                     let current = context.existing_record()?;
                     if current.state != record.state {
@@ -127,10 +124,6 @@ impl Watch {
                 Action::ObserveSoftware => {
                     facts.software = Some(plan_software(context, preview, record).await.map_err(summary));
                 }
-                Action::ObserveOsUpdates(nodes) => {
-                    let outdated = os_updates::outdated_nodes(context, observed, &nodes).await;
-                    facts.outdated_nodes = Some(outdated.map_err(summary));
-                }
                 Action::Reboot(node) => match reboot(&operation, preview, &facts.nodes, &node).await {
                     Ok(true) => {
                         pass.actions.push(format!("rebooted {node}"));
@@ -147,7 +140,7 @@ impl Watch {
         }
     }
 
-    /// A failed repair backs off in this process. The state has the failures of scaling and of OS updates.
+    /// A failed repair backs off in this process. The state has the failures of scaling.
     ///
     /// A run that scales stops early if further pods need nodes. The next pass then ends or continues it.
     async fn run(
@@ -179,7 +172,6 @@ impl Watch {
         };
 
         match (&repair, result) {
-            (Repair::UpdateOs(nodes), result) => os_updates::record_result(&context.project, nodes, result)?,
             (Repair::AddNodes(_) | Repair::RemoveNodes(_), Err(error)) => {
                 pass.actions.push(self.autoscaler.record_failure(operation, &repair, &error).await?);
             }

@@ -60,7 +60,6 @@ impl Observation {
             scaled_groups: scaled_groups(blueprint).map(|(name, _)| name.clone()).collect(),
             namespaces: namespaces.collect(),
             lacks_charts: blueprint.software.keys().any(|name| !charts.contains_key(name)),
-            max_unavailable: desired.limits.max_unavailable as usize,
             memory: memory.clone(),
             obstacle: apply_obstacle(context.platform(), context.applied.as_ref(), &record)?,
             causes: health.root_causes(desired, observed, &[], plan.now),

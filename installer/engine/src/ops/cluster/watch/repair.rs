@@ -99,7 +99,7 @@ async fn plan<'a>(
             .await
     };
 
-    let is_repair = !matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_) | Repair::UpdateOs(_));
+    let is_repair = !matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_));
     let checked = plan(is_repair && policy.max_backup_age_seconds.is_some()).await?;
     let Plan { report, preview, .. } = checked.plan();
 
