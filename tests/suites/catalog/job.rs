@@ -16,17 +16,22 @@ pub(super) fn job(world: &TestCluster) {
 
     let first = runs();
     let mut upgraded = entries("echo $TOKEN", "first");
-    upgraded["once"]["values"]["retries"] = json!(2);
+    upgraded["once"]["values"]["retries"] = json!(5);
+    upgraded["once"]["values"]["resources"] = json!({ "requests": { "memory": "48Mi" } });
     install(world, upgraded);
-    assert_eq!(runs(), first, "the job ran again although its spec is the same");
+    assert_eq!(runs(), first, "the job ran again although its work is the same");
 
     install(world, entries("echo $TOKEN", "second"));
     world.await_kubectl(&["logs", ONCE], |log| log == "second\n");
+    // The name has the number of the revision, and so reveals nothing about the secret.
+    assert_eq!(world.kubectl(&["get", "jobs", ONCE, "--output=name"]), "job.batch/once-3\n");
 
+    let second = runs();
     let mut failing = entries("echo the $((6 * 7))nd row is wrong; exit 1", "second");
     failing["once"]["values"]["retries"] = json!(0);
     let ran = fail_to_install(world, failing);
     assert!(printed(&ran, "the 42nd row is wrong"), "{}", ran.tail());
+    assert_eq!(runs(), second, "the rollback ran the previous job again");
 
     world.await_kubectl(&["logs", "--selector=app.kubernetes.io/instance=minutely"], |log| {
         log.contains("tick")

@@ -20,6 +20,7 @@ use crate::world::{
 const OLD_VERSIONS: &str = "old-versions";
 const OLD_BACKUPS: &str = "old-backups.json";
 const OLD_TOKEN: &str = "old-token";
+const OLD_JOBS: &str = "old-jobs";
 
 const SCENARIOS: &[Scenario] = &[
     setup("old version", &create_with_old_version),
@@ -34,6 +35,7 @@ const SCENARIOS: &[Scenario] = &[
     setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
     scenario("pins", &|world| assert_eq!(node_versions(world), read(world, OLD_VERSIONS))),
     scenario("workloads", &workloads_answer),
+    scenario("finished jobs", &|world| assert_eq!(job_runs(world), read(world, OLD_JOBS))),
     scenario("tokens", &old_token_stays_valid),
     scenario("teams", &old_user_keeps_access),
     scenario("new Ingress", &ingress_follows_new_rules),
@@ -63,6 +65,16 @@ fn previous_release_upgrades_in_place() {
     });
     world.set("software.web", json!({ "chart": "castrum/app", "namespace": "tenant", "values": values }));
     world.set("software.db", json!({ "chart": "castrum/postgresql" }));
+
+    // The two versions render each of these differently.
+    world.write("seed.key", "first line\nsecond line\n");
+    let values = json!({
+        "image": "castrum.internal/system:1",
+        "command": ["sh", "-c", "echo $$"],
+        "env": { "ID": 1_234_567_890_123_456_789_u64, "WORD": "pa$$word" },
+    });
+    let secrets = json!({ "secrets.KEY": "file:seed.key" });
+    world.set("software.seed", json!({ "chart": "castrum/job", "values": values, "secrets": secrets }));
 
     let mut scenarios = SCENARIOS.to_vec();
     if world.upstream.is_some() {
@@ -102,11 +114,23 @@ fn node_versions(world: &TestCluster) -> String {
     )
 }
 
+/// The name and the UID of the release's Jobs and pods.
+fn job_runs(world: &TestCluster) -> String {
+    world.kubectl_line(
+        "get jobs,pods --selector=app.kubernetes.io/instance=seed --no-headers \
+         --output=custom-columns=NAME:.metadata.name,UID:.metadata.uid",
+    )
+}
+
 fn create_with_old_version(world: &TestCluster) {
     run_old_version(world, &["apply", "cluster.yaml", "--yes"]);
     sql(world, "CREATE TABLE earlier AS SELECT generate_series(1, 1000) AS n");
     await_page(Some("hello"), || through_ingress(world, "web.test", "/"));
     world.write(OLD_VERSIONS, &node_versions(world));
+
+    let runs = job_runs(world);
+    assert_eq!(runs.lines().count(), 2, "{runs}");
+    world.write(OLD_JOBS, &runs);
 }
 
 fn workloads_answer(world: &TestCluster) {

@@ -6,9 +6,10 @@ activeDeadlineSeconds: {{ int . }}
 template: {{- include "workload.pod" (merge (dict "restartPolicy" "Never") .) | nindent 2 }}
 {{- end }}
 
-{{- $spec := include "job.spec" . }}
-apiVersion: batch/v1
+{{- /* Castrum writes this file. It has the release's `job` if that has done the same work, and else the `number` of a new one. */}}
+{{- $run := .Files.Get "run.json" | default "{}" | fromJson }}
 {{- if .Values.schedule }}
+apiVersion: batch/v1
 kind: CronJob
 {{ include "castrum.metadata" . }}
 spec:
@@ -18,12 +19,14 @@ spec:
   jobTemplate:
     metadata:
       labels: {{- include "castrum.labels" . | nindent 8 }}
-    spec: {{- $spec | nindent 6 }}
+    spec: {{- include "job.spec" . | nindent 6 }}
+{{- else if $run.job }}
+{{ $run.job }}
 {{- else }}
+apiVersion: batch/v1
 kind: Job
 metadata:
-  # A Job is immutable. A changed spec, secret or file gives a new name, and so a new run.
-  name: {{ .Release.Name }}-{{ sha256sum $spec | trunc 8 }}
+  name: {{ .Release.Name }}-{{ $run.number | default .Release.Revision | int }}
   labels: {{- include "castrum.labels" . | nindent 4 }}
-spec: {{- $spec | nindent 2 }}
+spec: {{- include "job.spec" . | nindent 2 }}
 {{- end }}

@@ -8,7 +8,7 @@ use castrum_planner::software::{ManualEdits, ReleaseChange};
 use futures_util::{StreamExt as _, stream};
 use kube::api::{DynamicObject, Patch, PatchParams};
 use kube::{Api, Client};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::discovery::Discovery;
 use super::ext::ApiExt as _;
@@ -63,7 +63,13 @@ impl<'a> LiveObject<'a> {
 
     /// The object after it is applied. `None` if the API would reject it now.
     async fn predict(&self) -> Option<Value> {
-        let predicted = match self.dry_run(Patch::Apply(self.declared)).await {
+        // Helm adds this label. A Job without any would get those of its pods.
+        let mut applied = self.declared.clone();
+        if applied["kind"] == "Job" && applied["metadata"]["labels"].as_object().is_none_or(Map::is_empty) {
+            applied["metadata"]["labels"] = json!({ "app.kubernetes.io/managed-by": "Helm" });
+        }
+
+        let predicted = match self.dry_run(Patch::Apply(&applied)).await {
             Ok(predicted) => predicted,
             Err(_) => self.dry_run(Patch::Merge(self.declared)).await.ok()?,
         };

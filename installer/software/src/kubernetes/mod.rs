@@ -18,6 +18,7 @@ mod guard;
 pub mod health;
 mod history;
 pub mod inventory;
+mod jobs;
 pub mod logs;
 pub(crate) mod manifest;
 pub mod offline;
@@ -67,7 +68,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::poll::POLL_INTERVAL;
-use crate::helm::{self, StagedChart};
+use crate::helm;
 use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
 use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
@@ -198,6 +199,7 @@ impl Kubernetes {
         let Some(mut revision) = Revision::read(&self.client, history).await? else { return Ok(()) };
         let handed_over = revision.handed_over(&self.client).await?;
         revision.orphan(&self.client, &handed_over).await?;
+        jobs::hold(&self.client, &revision).await?;
 
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
@@ -238,7 +240,7 @@ impl Kubernetes {
 
     /// The objects and hooks that a change would apply.
     async fn render(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Vec<Value>, Error> {
-        let chart = StagedChart::new(&deployment.chart)?;
+        let chart = jobs::stage(&self.client, change, deployment).await?;
         let render = async |flags: &[&str]| {
             let mut command = self.template(change).await?;
             command.args(flags);
@@ -333,7 +335,7 @@ impl Kubernetes {
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let name = change.name.as_str();
-        let chart = StagedChart::new(&deployment.chart)?;
+        let chart = jobs::stage(&self.client, change, deployment).await?;
         self.apply_crds(change, deployment, report).await?;
 
         let mut command = self.helm(&change.namespace).await?;
@@ -395,6 +397,9 @@ impl Kubernetes {
             self.uninstall(change, false).await?;
             return Ok("was uninstalled again".to_owned());
         };
+        if !jobs::prepare_rollback(&self.client, &history.id).await? {
+            return Ok("was not rolled back, because that would run its previous Job again".to_owned());
+        }
 
         let mut command = self.helm(&change.namespace).await?;
         command
@@ -403,6 +408,7 @@ impl Kubernetes {
         let seconds = release.timeout_seconds.max(MIN_ROLLBACK_SECONDS);
         command.arg(format!("--timeout={seconds}s"));
         helm::run(command, &[]).await?;
+        jobs::end_hold(&self.client, &history.id).await?;
         for pod in stuck_pods {
             self.client.within::<Pod>(pod.namespace_name()).remove(pod.name()).await?;
         }
@@ -543,7 +549,7 @@ impl Installer for Kubernetes {
             _ => {}
         }
 
-        let Err(mut error) = result else { return Ok(()) };
+        let Err(mut error) = result else { return jobs::end_hold(&self.client, &change.into()).await };
         if error.causes.is_empty() {
             error.causes.push(error.message.clone());
         }
@@ -580,6 +586,7 @@ impl Installer for Kubernetes {
         let id = ReleaseId::from(change);
         adoption::delete_secrets(&self.client, &adoption::reserved_secrets(&self.client, &id).await?).await?;
         guard::end_reservation(&self.client, &id).await?;
+        jobs::end_hold(&self.client, &id).await?;
 
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
         let poller = Poller::new(POLL_INTERVAL, DELETION_TIMEOUT);

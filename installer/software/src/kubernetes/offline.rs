@@ -13,7 +13,7 @@ use super::growth::{Resize, resizes};
 use super::manifest::{annotation, list, name_of, namespace_of};
 use super::releases::{parse_objects, secrets_beside_claims};
 use super::volumes::ClaimMeta;
-use super::{claims, diff, refusals, summary};
+use super::{claims, diff, jobs, refusals, summary};
 use crate::helm::{self, StagedChart};
 use crate::post_render::POLICY;
 use crate::secrets::KnownSecrets;
@@ -80,6 +80,10 @@ impl<'a> Rendering<'a> {
             ..Review::default()
         };
         if let Some(installed) = installed {
+            if jobs::keeps_job(installed.deployment, self.deployment) {
+                review.objects.retain(|change| !change.object.starts_with("Job/"));
+            }
+
             let owned = installed.owned();
             review.objects.extend(diff::deletions_between(owned.iter(), &self.objects, namespace));
             review.deleted_claims = deleted_claims(change, &owned, &self.objects);

@@ -46,7 +46,7 @@ pub struct Revision {
     pub(super) history: History,
     secret: Meta<Secret>,
     /// Helm's record. Null if it cannot be decoded.
-    record: Value,
+    pub(super) record: Value,
     /// The objects in the release's manifest. Of an untrusted record, only those that the cluster confirms.
     pub objects: Vec<Value>,
 }
@@ -203,6 +203,19 @@ impl Revision {
 
         self.objects = std::mem::take(&mut self.objects).into_iter().filter_map(&edit).collect();
         self.record["manifest"] = rewritten.join("---\n").into();
+        self.store(client).await
+    }
+
+    /// Adds `objects` to the stored manifest.
+    pub(super) async fn append(&mut self, client: &Client, objects: &[Value]) -> Result<(), Error> {
+        if objects.is_empty() {
+            return Ok(());
+        }
+
+        let mut manifest = vec![string(&self.record, "/manifest").to_owned()];
+        manifest.extend(objects.iter().map(|object| format!("# Added by Castrum.\n{object}\n")));
+        self.record["manifest"] = manifest.join("\n---\n").into();
+        self.objects.extend_from_slice(objects);
         self.store(client).await
     }
 
