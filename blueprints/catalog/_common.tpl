@@ -288,3 +288,30 @@ livenessProbe: { {{- . }}, periodSeconds: 20, timeoutSeconds: 10, failureThresho
 {{- define "castrum.urlEncode" -}}
 {{ urlquery . | replace "+" "%20" }}
 {{- end }}
+
+{{- /* Like `toJson`, but also escapes the characters that JSON allows, and YAML refuses or takes for a line break. */ -}}
+{{- define "castrum.json" -}}
+{{- $json := toJson . }}
+{{- range regexFindAll `[\x{7f}-\x{9f}\x{fffe}\x{ffff}]` $json -1 | uniq }}
+{{- $json = replace . (quote . | trimAll `"`) $json }}
+{{- end }}
+{{- $json }}
+{{- end }}
+
+{{- /*
+Takes an argument or the value of a variable, and doubles each `$` that Kubernetes would damage: it turns `$$` into `$`,
+and garbles a multi-byte character after `$`. `$(NAME)` and its escape `$$(NAME)` stay, and so does any other `$(...)`,
+which Kubernetes copies as it is. See third_party/forked/golang/expansion/expand.go in Kubernetes.
+*/ -}}
+{{- define "castrum.escapeDollars" -}}
+{{ regexReplaceAll `(\$+\([\w.-]+\)|\$\([^)]*\))|(\$\$+)|(\$)([^[:ascii:]])` . "${1}${2}${2}${3}${3}${4}" }}
+{{- end }}
+
+{{- /* Takes the list for a container's `command` or `args`. */ -}}
+{{- define "castrum.arguments" -}}
+{{- $escaped := list }}
+{{- range . }}
+{{- $escaped = append $escaped (include "castrum.escapeDollars" .) }}
+{{- end }}
+{{- include "castrum.json" $escaped }}
+{{- end }}

@@ -32,7 +32,7 @@ impl Secret {
 }
 
 impl SecretRef {
-    /// Reads the secret. A final line break in a file is not part of the secret.
+    /// Reads the secret. A file of one line loses its line break, and a longer one is passed as it is.
     pub fn resolve(&self, base_dir: &Path) -> Result<Secret, Failure> {
         let (value, hint) = match self {
             Self::Env(name) => {
@@ -42,13 +42,19 @@ impl SecretRef {
             Self::File(path) => {
                 let text = std::fs::read_to_string(base_dir.join(path)).map_err(|error| error.to_string());
                 let hint = "create the file; a relative path starts at the blueprint's directory";
-                (text.map(|text| text.trim_end_matches(['\r', '\n']).to_owned()), hint.to_owned())
+                (text.map(|text| secret_in_file(&text).to_owned()), hint.to_owned())
             }
         };
         value.map(Secret).map_err(|cause| {
             Failure::denied(format!("failed to read the secret `{self}`: {cause}")).with_hint(hint)
         })
     }
+}
+
+/// Editors end a password with a line break that is not part of it, but OpenSSH refuses a key without its last one.
+fn secret_in_file(text: &str) -> &str {
+    let trimmed = text.trim_end_matches(['\r', '\n']);
+    if trimmed.contains('\n') { text } else { trimmed }
 }
 
 /// The place from which a command takes the secrets that a blueprint refers to.
@@ -99,5 +105,26 @@ impl TryFrom<String> for SecretRef {
 impl From<SecretRef> for String {
     fn from(reference: SecretRef) -> Self {
         reference.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_of_one_line_loses_its_line_break() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |content: &str| {
+            std::fs::write(dir.path().join("secret"), content).unwrap();
+            SecretRef::File("secret".into()).resolve(dir.path()).unwrap().expose().to_owned()
+        };
+
+        for one_line in [" word ", " word \n", " word \r\n", " word \n\n"] {
+            assert_eq!(read(one_line), " word ");
+        }
+        for lines in ["a\nb", "a\nb\n", "a\r\nb\r\n", "a\nb\n\n"] {
+            assert_eq!(read(lines), lines);
+        }
     }
 }

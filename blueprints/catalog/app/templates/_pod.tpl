@@ -11,7 +11,7 @@ kind: ConfigMap
 {{ include "castrum.metadata" $ }}
 data:
   {{- range $path, $content := . }}
-  {{ include "workload.fileKey" $path }}: {{ toJson $content }}
+  {{ include "workload.fileKey" $path }}: {{ include "castrum.json" $content }}
   {{- end }}
 {{- end }}
 {{- end }}
@@ -19,6 +19,23 @@ data:
 {{- /* Takes a path. The key of a ConfigMap cannot contain a slash. */ -}}
 {{- define "workload.fileKey" -}}
 file-{{ sha256sum . | trunc 12 }}
+{{- end }}
+
+{{- /*
+An item of `env`, unless `name` has left the map `pending`. Kubernetes expands `$(NAME)` only from earlier items, so the
+variables that the value refers to come first.
+*/ -}}
+{{- define "workload.variable" -}}
+{{- if hasKey .pending .name }}
+        {{- $value := get .pending .name }}
+        {{- $_ := unset .pending .name }}
+        {{- /* `toString` would write a small number with an exponent. */}}
+        {{- $text := kindIs "string" $value | ternary $value (toJson $value) | include "castrum.escapeDollars" }}
+        {{- range regexFindAll `\$\$|\$\([^)]*\)` $text -1 }}
+        {{- include "workload.variable" (dict "name" (trimPrefix "$(" . | trimSuffix ")") "pending" $.pending) }}
+        {{- end }}
+        - {name: {{ quote .name }}, value: {{ include "castrum.json" $text }}}
+{{- end }}
 {{- end }}
 
 {{- /* A pod template that ends inside its only container. Options: `restartPolicy`, `spread`. */ -}}
@@ -30,7 +47,7 @@ metadata:
     checksum/config: {{ include "castrum.checksum" . | quote }}
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
     {{- with (.Values.volume).backupCheck }}
-    castrum.internal/backup-check: {{ toJson . }}
+    castrum.internal/backup-check: {{ include "castrum.json" . }}
     {{- end }}
     {{- with .Values.metrics }}
     prometheus.io/scrape: "true"
@@ -87,16 +104,16 @@ spec:
     - name: {{ .Chart.Name }}
       image: {{ quote .Values.image }}
       {{- with .Values.command }}
-      command: {{ toJson . }}
+      command: {{ include "castrum.arguments" . }}
       {{- end }}
       {{- with .Values.args }}
-      args: {{ toJson . }}
+      args: {{ include "castrum.arguments" . }}
       {{- end }}
       {{- with .Values.env }}
       env:
-        {{- range $name, $value := . }}
-        {{- /* `toString` would write a large number with an exponent. */}}
-        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
+        {{- $pending := deepCopy . }}
+        {{- range $name, $_ := . }}
+        {{- include "workload.variable" (dict "name" $name "pending" $pending) }}
         {{- end }}
       {{- end }}
       {{- if or .Values.envFromSecrets .Values.secrets }}

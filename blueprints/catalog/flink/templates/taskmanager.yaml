@@ -4,7 +4,7 @@
       containers:
         - name: taskmanager
           command: [/config/flink, taskmanager]
-          args: {{ $values.jvmOptions | toJson }}
+          args: {{ include "castrum.arguments" $values.jvmOptions }}
           env: [{name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}]
           ports: [{name: rpc, containerPort: 6122}]
           {{- include "castrum.probes" "tcpSocket: {port: rpc}" | nindent 10 }}
