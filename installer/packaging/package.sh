@@ -94,7 +94,7 @@ Architecture: $(dpkg --print-architecture)
 Maintainer: ${MAINTAINER:-Castrum maintainers <maintainers@castrum.invalid>}
 Installed-Size: $(find "$root/usr" -type f -printf '%s\n' | awk '{ kib += int($1 / 1024) + 1 } END { print kib }')
 Depends: ca-certificates, libc6 (>= $(getconf GNU_LIBC_VERSION | cut -d' ' -f2)), libgcc-s1
-Recommends: debian-archive-keyring, git, gpgv | sqv, iproute2, iptables, libvirt0, mmdebstrap, openssh-client
+Recommends: debian-archive-keyring, git, iproute2, iptables, libvirt0, mmdebstrap, openssh-client
 Suggests: qemu-utils
 Section: admin
 Priority: optional

@@ -56,7 +56,9 @@ pub use source::{
 };
 pub use templates::Variables;
 pub(crate) use templates::only_prints_identity;
-pub use upstream::{MinorVersion, Upstream, UpstreamFile, UpstreamProject, next_version};
+pub use upstream::{
+    MinorVersion, ReleaseSignature, SignatureFormat, Upstream, UpstreamFile, UpstreamProject, next_version,
+};
 pub use versions::{NEW_BINARY_REASON, VersionRule, VersionStep, minor_of, release_of};
 
 /// The files of a stack directory, including `stack.yaml`, by relative path.

@@ -83,6 +83,11 @@ upstream:
       goModule: k8s.io/kubernetes
       url: https://dl.k8s.io/release
       checksums: "{path}.sha256"
+      signature:
+        format: cosign
+        file: "{path}"
+        signers: [krel-staging@k8s-releng-prod.iam.gserviceaccount.com]
+        issuer: https://accounts.google.com
     cni-plugins:
       goModule: github.com/containernetworking/plugins
       url: https://github.com/containernetworking/plugins/releases/download
@@ -96,6 +101,12 @@ upstream:
       version: 2.3.9
       # 2.3 has long-term support. 2.4 has removed `bin_dir`, which the configuration uses.
       supported: ">=1.7.24, <2.4"
+      signature:
+        format: attestation
+        file: "v{version}/containerd-{version}-attestation.intoto.jsonl"
+        signers: ["https://github.com/containerd/containerd/.github/workflows/release.yml@refs/tags/v{version}"]
+        issuer: https://token.actions.githubusercontent.com
+        since: 2.0.1
     coredns:
       goModule: github.com/coredns/coredns
       url: https://github.com/coredns/coredns/releases/download
@@ -120,6 +131,15 @@ upstream:
       checksums: "v{version}/runc.sha256sum"
       version: 1.4.5
       supported: "^1.3.3"
+      signature:
+        format: pgp
+        file: "v{version}/runc.keyring"
+        url: "https://github.com/opencontainers/runc/raw/v{version}/runc.keyring"
+        # The signing keys in that file.
+        signers:
+          - B64E4955B29FA3D463F2A9062897FAD2B7E9446F
+          - C020EA876CE4E06C7AB95AEF49524C6F9F638F1A
+          - C2428CD75720FACDCF76B6EA17DE5ECB75A1100E
     traefik:
       goModule: github.com/traefik/traefik
       url: https://github.com/traefik/traefik/releases/download

@@ -9,8 +9,6 @@ use castrum_model::os::ACCEPT_EXPIRED_LISTS;
 /// Why an artifact could not be built. [`ArtifactError::hint`] suggests a fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ArtifactError {
-    #[error("failed to start `{program}`")]
-    Spawn { program: String, source: io::Error },
     #[error("`{path}` in package `{package}` needs the library `{library}`, which is not in the bundle")]
     MissingLibrary { package: String, path: String, library: String },
     #[error("`{archive}` has nothing at `{path}`, which the component needs")]
@@ -31,8 +29,10 @@ pub enum ArtifactError {
     NoSuite { suite: String, host: String },
     #[error("package `{package}` was not found in the Debian mirror")]
     NotInMirror { package: String },
-    #[error("neither `gpgv` nor `sqv` is installed, so Debian's package lists cannot be verified")]
-    NoVerifier,
+    #[error("`{name}` was rejected: {why}")]
+    WrongSignature { name: String, why: &'static str },
+    #[error("the mirror has no signature of `{name}`, so only `castrum upgrade` installs it")]
+    Unsigned { name: String },
     #[error("the mirror's `InRelease` file for `{suite}` was rejected: {why}")]
     Untrusted { suite: String, why: &'static str },
     #[error("the mirror's package list for `{suite}` has expired, so it may lack security updates")]
@@ -90,7 +90,6 @@ impl ArtifactError {
     /// Suggests how the operator can fix the error.
     pub fn hint(&self) -> Option<String> {
         let text: &str = match self {
-            Self::Spawn { program, .. } => &format!("install `{program}`"),
             Self::NoMirror => {
                 "set `stack.debianMirror` or `CASTRUM_DEBIAN_MIRROR` to the URL of a mirror's `debian` archive, such as \
                  `https://mirror.example.org/debian`; on Debian, `apt-get update` is enough"
@@ -103,7 +102,9 @@ impl ArtifactError {
                 "check the name and the release; Castrum finds only `NAME` and `NAME=VERSION` in Debian's \
                  `main` component"
             }
-            Self::NoVerifier => "install `gpgv`, which is part of GnuPG, or `sqv`",
+            Self::WrongSignature { .. } => {
+                "do not use this release until you know why; if the project has a new signer, upgrade Castrum"
+            }
             Self::Untrusted { .. } => {
                 "check this machine's clock, and use a mirror that is a current, unmodified copy of Debian's archive"
             }

@@ -25,11 +25,13 @@ mod fetch;
 mod layer;
 mod mirror;
 mod oci;
+mod openpgp;
 mod pack;
 mod packages;
 mod paths;
 mod program;
 mod relocate;
+mod sigstore;
 mod spec;
 mod tool;
 mod tree;
@@ -48,7 +50,9 @@ pub use oci::{ContainerImage, ImageArchive};
 pub use program::conda_program;
 pub use spec::{Archive, ArtifactSpec, ResolvedSource, artifact_specs};
 pub use tool::{OperatorPlatform, Tool};
-pub use upstream::{UPSTREAM_MIRROR, UpstreamClient, UpstreamSource, mirror_of_all_projects, project_url};
+pub use upstream::{
+    MirrorTrust, UPSTREAM_MIRROR, UpstreamClient, UpstreamSource, mirror_of_all_projects, project_url,
+};
 
 /// Progress of downloading, unpacking or packing one artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -271,8 +271,7 @@ impl Mirror {
             error => error,
         })?;
         let signed = fs::read(&path).map_err(ArtifactError::file("read", &path))?;
-        let release =
-            signature::verify(suite, &String::from_utf8_lossy(&signed), &self.keys, staging.path()).await?;
+        let release = signature::verify(suite, &String::from_utf8_lossy(&signed), &self.keys)?;
         if signature::has_expired(&release) && !self.accepts_expired {
             return Err(ArtifactError::Expired { suite: suite.to_owned() });
         }

@@ -227,13 +227,16 @@ fn upstream_source(
     architecture: Architecture,
 ) -> UpstreamSource {
     let project = &stack.upstream.projects[&file.project];
+    let url = project_url(&file.project, &project.url, &choice.mirrors);
     UpstreamSource {
         version: match project.version {
             Some(_) => choice.component_versions.get(&file.project).cloned(),
             None => Some(version.to_owned()),
         },
-        url: project_url(&file.project, &project.url, &choice.mirrors),
+        is_mirror: url != project.url.trim_end_matches('/'),
+        url,
         checksums: project.checksums.clone(),
+        signature: project.signature.clone(),
         file: file.for_architecture(architecture),
         architecture,
     }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use castrum_config::stack::UpstreamFile;
+use castrum_config::stack::{ReleaseSignature, Stack, UpstreamFile};
+use castrum_config::stacks;
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
 
 use super::program::archived_program;
-use super::{Cache, Result, UpstreamClient, UpstreamSource, project_url};
+use super::{Cache, MirrorTrust, Result, UpstreamClient, UpstreamSource, project_url};
 
 /// The kind of machine that the CLI runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,13 +57,18 @@ impl Tool {
         mirrors: &BTreeMap<String, String>,
     ) -> Result<PathBuf> {
         let mut source = self.source(platform);
-        source.url = project_url(&source.file.project, &source.url, mirrors);
+        let url = project_url(&source.file.project, &source.url, mirrors);
+        source.is_mirror = url != source.url;
+        source.url = url;
 
         // The key has the URL, so that the mirror of one blueprint cannot supply the programs of another.
         let key = Digest::of_json(&("tool", &source.url, source.file.path_in(version)));
         let pin = match cache.cached_result(&key) {
             Some(pin) => pin,
-            None => UpstreamClient::default().pin(cache, &source, version).await?,
+            None => {
+                source.signature = signature_of(&source.file.project);
+                UpstreamClient::new(MirrorTrust::Full).pin(cache, &source, version).await?
+            }
         };
         let program = archived_program(cache, source.archive(&pin), &source.file.package).await?;
         cache.record_result(&key, &pin)?;
@@ -109,9 +115,18 @@ impl Tool {
             architecture,
             version: None,
             url: url.to_owned(),
+            is_mirror: false,
             checksums: checksums.to_owned(),
+            signature: None,
         }
     }
+}
+
+/// How `project` signs its releases, according to the default stack.
+fn signature_of(project: &str) -> Option<ReleaseSignature> {
+    let files = stacks::files("kubernetes").expect("the stack is built in");
+    let mut stack = Stack::read(&files).expect("the built-in stack is valid");
+    stack.upstream.projects.remove(project)?.signature
 }
 
 #[cfg(test)]

@@ -1,18 +1,23 @@
-//! Reads the version and checksum files that projects publish with their releases.
+//! Reads the version, checksum and signature files that projects publish with their releases.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use castrum_config::stack::{UpstreamFile, release_of};
+use castrum_config::stack::{ReleaseSignature, SignatureFormat, UpstreamFile, release_of};
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
 use serde::Serialize;
 
 use super::download::{Downloader, file_name};
+use super::openpgp::{SignedText, armored_keyring};
+use super::sigstore::{self, Signers};
 use super::{Archive, ArtifactError, Cache, Result};
 
 /// The environment variable with the URL of a mirror that has a directory for each project.
 pub const UPSTREAM_MIRROR: &str = "CASTRUM_UPSTREAM_MIRROR";
+/// The environment variable with the path of a further certificate authority for Sigstore's signatures.
+const SIGSTORE_ROOT: &str = "CASTRUM_SIGSTORE_ROOT";
 
 /// A project sometimes withdraws a release, or tags one without publishing it.
 const MAX_SKIPPED_PATCHES: u32 = 1;
@@ -46,9 +51,14 @@ pub struct UpstreamSource {
     /// The project's URL. Not part of any digest, so that a change of mirror changes nothing in the cluster.
     #[serde(skip)]
     pub url: String,
+    /// Whether `url` is not the project's own.
+    #[serde(skip)]
+    pub is_mirror: bool,
     /// The project's template for the path of a checksum file.
     #[serde(skip)]
     pub checksums: String,
+    #[serde(skip)]
+    pub signature: Option<ReleaseSignature>,
 }
 
 impl UpstreamSource {
@@ -71,6 +81,22 @@ impl UpstreamSource {
         }
     }
 
+    /// The checksum files of the patch releases that may follow `version`. If one exists, there is a newer release.
+    pub fn next_checksum_urls(&self, version: &str) -> Vec<String> {
+        let Some(mut release) = release_of(version) else { return Vec::new() };
+        let next = (0..=MAX_SKIPPED_PATCHES).map(|_| {
+            release.patch += 1;
+            self.url_of(&self.checksums, &release.to_string())
+        });
+        next.collect()
+    }
+
+    /// The URL for a `template` of a path, which may have `{version}` and `{path}`.
+    fn url_of(&self, template: &str, version: &str) -> String {
+        let path = template.replace("{version}", version).replace("{path}", &self.file.path_in(version));
+        format!("{}/{path}", self.url)
+    }
+
     pub(crate) fn archive(&self, pin: &LockedPackage) -> Archive {
         let url = format!("{}/{}", self.url, self.file.path_in(&pin.version));
         let UpstreamFile { strip, files, executable, .. } = self.file.clone();
@@ -78,11 +104,30 @@ impl UpstreamSource {
     }
 }
 
+/// Which files a mirror may supply. A wrong signature is never accepted, and neither is a missing one on the project's own server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MirrorTrust {
+    /// A person runs the command, and relies on the mirror's checksums.
+    Full,
+    /// Nobody reviews the result.
+    SignedOnly,
+}
+
 /// A client for the download servers of upstream projects. It caches no response.
-#[derive(Debug, Default)]
-pub struct UpstreamClient(Downloader);
+#[derive(Debug)]
+pub struct UpstreamClient {
+    downloader: Downloader,
+    trust: MirrorTrust,
+    pub(crate) extra_authority: Option<PathBuf>,
+}
 
 impl UpstreamClient {
+    pub fn new(trust: MirrorTrust) -> Self {
+        let extra_authority =
+            std::env::var_os(SIGSTORE_ROOT).filter(|path| !path.is_empty()).map(PathBuf::from);
+        Self { downloader: Downloader::default(), trust, extra_authority }
+    }
+
     /// Reads a file that names a patch release of `minor`, as in `v1.37.4`. Returns the version without the `v`.
     pub async fn newest_patch(&self, cache: &Cache, url: &str, minor: &str) -> Result<String> {
         let text = self.read(cache, url).await?;
@@ -93,15 +138,27 @@ impl UpstreamClient {
         }
     }
 
-    /// Pins `version` of a file with the checksum that the project publishes. Does not download the file itself.
+    /// Pins `version` of a file with the checksum that the project publishes and signs. Does not download the file itself.
     pub async fn pin(&self, cache: &Cache, source: &UpstreamSource, version: &str) -> Result<LockedPackage> {
         let path = source.file.path_in(version);
-        let checksums = source.checksums.replace("{version}", version).replace("{path}", &path);
-        let url = format!("{}/{checksums}", source.url);
+        let url = source.url_of(&source.checksums, version);
+        let checksums = self.read(cache, &url).await?;
         let name = file_name(&path);
-        let sha256 = find_checksum(&self.read(cache, &url).await?, name);
+        let sha256 = find_checksum(&checksums, name);
         let sha256 = sha256.ok_or_else(|| unexpected(&url, format!("the SHA-256 of `{name}`")))?;
-        Ok(source.pin_with(version, sha256))
+        let pin = source.pin_with(version, sha256);
+
+        let is_signed = match source.signature.as_ref().filter(|signature| signature.applies_to(version)) {
+            None => false,
+            Some(signature) => match self.verify(cache, source, signature, &pin, &checksums).await {
+                Err(ArtifactError::NotOnServer { .. }) if source.is_mirror => false,
+                result => result.map(|()| true)?,
+            },
+        };
+        if source.is_mirror && !is_signed && self.trust == MirrorTrust::SignedOnly {
+            return Err(ArtifactError::Unsigned { name: path });
+        }
+        Ok(pin)
     }
 
     /// Pins the newest patch release that follows `pinned`, or returns `pinned`.
@@ -111,26 +168,84 @@ impl UpstreamClient {
         &self,
         cache: &Cache,
         source: &UpstreamSource,
-        mut pinned: LockedPackage,
+        pinned: LockedPackage,
     ) -> Result<LockedPackage> {
         let Some(mut release) = release_of(&pinned.version) else { return Ok(pinned) };
+        let mut newest = None;
         let mut misses = 0;
         for _ in 0..MAX_PATCH_REQUESTS {
             release.patch += 1;
-            match self.pin(cache, source, &release.to_string()).await {
-                Ok(pin) => (pinned, misses) = (pin, 0),
+            let version = release.to_string();
+            match self.read(cache, &source.url_of(&source.checksums, &version)).await {
+                Ok(_) => (newest, misses) = (Some(version), 0),
                 Err(ArtifactError::NotOnServer { .. }) if misses < MAX_SKIPPED_PATCHES => misses += 1,
                 Err(ArtifactError::NotOnServer { .. }) => break,
                 Err(error) => return Err(error),
             }
         }
-        Ok(pinned)
+
+        match newest {
+            Some(version) => self.pin(cache, source, &version).await,
+            None => Ok(pinned),
+        }
+    }
+
+    /// Fails unless the project has signed the digest in `pin`, which is from the text `checksums`.
+    async fn verify(
+        &self,
+        cache: &Cache,
+        source: &UpstreamSource,
+        signature: &ReleaseSignature,
+        pin: &LockedPackage,
+        checksums: &str,
+    ) -> Result<()> {
+        let LockedPackage { version, sha256, .. } = pin;
+        let path = source.file.path_in(version);
+        let url = match &signature.url {
+            Some(url) if !source.is_mirror => url.replace("{version}", version),
+            _ => source.url_of(&signature.file, version),
+        };
+        let signers = || -> Result<Signers<'_>> {
+            Ok(Signers {
+                authorities: sigstore::authorities(self.extra_authority.as_deref())?,
+                identities: signature
+                    .signers
+                    .iter()
+                    .map(|signer| signer.replace("{version}", version))
+                    .collect(),
+                issuer: signature.issuer.as_deref(),
+            })
+        };
+
+        let verdict = match signature.format {
+            SignatureFormat::Cosign => {
+                let signed = self.read(cache, &format!("{url}.sig")).await?;
+                let certificate = self.read(cache, &format!("{url}.cert")).await?;
+                signers()?.verify_blob(sha256, &signed, &certificate)
+            }
+            SignatureFormat::Attestation => {
+                let bundle = self.read(cache, &url).await?;
+                signers()?.verify_attestation(sha256, &bundle)
+            }
+            SignatureFormat::Pgp => {
+                let keyring = armored_keyring(&self.read(cache, &url).await?);
+                let is_trusted =
+                    |fingerprint: &str| signature.signers.iter().any(|signer| signer == fingerprint);
+                let text =
+                    SignedText::parse(checksums).and_then(|signed| signed.verify(&keyring, is_trusted));
+                let signed = text.and_then(|text| find_checksum(&text, file_name(&path)));
+                (signed.as_ref() == Some(sha256))
+                    .then_some(())
+                    .ok_or("its checksum has no signature by a key of the project")
+            }
+        };
+        verdict.map_err(|why| ArtifactError::WrongSignature { name: path, why })
     }
 
     async fn read(&self, cache: &Cache, url: &str) -> Result<String> {
         let staging = cache.staging()?;
         let path = staging.path().join("download");
-        self.0.download(url, &path).await?;
+        self.downloader.download(url, &path).await?;
         let bytes = std::fs::read(&path).map_err(ArtifactError::file("read", &path))?;
         Ok(String::from_utf8_lossy_owned(bytes))
     }

@@ -1,7 +1,7 @@
-//! Runs the real binary as an unprivileged user, with no program in `PATH` except those that a test adds.
+//! Runs the real binary as an unprivileged user, with no other program in `PATH`.
 
 use std::fs;
-use std::os::unix::fs::{chown, symlink};
+use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
@@ -87,7 +87,6 @@ fn stack_is_bundled_from_the_real_mirror_without_apt() {
     let sites = String::from_utf8(apt.output().expect("apt runs").stdout).expect("UTF-8");
     let operator = Operator::new(sites.lines().next().expect("a source for Debian"));
     operator.run(&CREATE, 0);
-    symlink("/usr/bin/gpgv", operator.0.path().join("gpgv")).expect("a link");
     assert!(operator.run(&["upgrade"], 0).contains("no pinned packages yet"));
     operator.run(&CREATE, 0);
 }

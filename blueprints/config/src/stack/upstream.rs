@@ -37,6 +37,45 @@ pub struct UpstreamProject {
     pub version: Option<String>,
     /// The versions that work with the stack's templates, such as `>=3.5.24, <3.7`.
     pub supported: Option<String>,
+    /// How the project signs its releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signature: Option<ReleaseSignature>,
+}
+
+/// The signature of a project's releases.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct ReleaseSignature {
+    /// The kind of signature.
+    pub format: SignatureFormat,
+    /// The path of the file that `format` needs, with `{version}` and `{path}`.
+    pub file: String,
+    /// The URL of that file, with `{version}`, if only a mirror has it among the releases.
+    pub url: Option<String>,
+    /// The identities in Sigstore's certificates, with `{version}`, or the fingerprints of PGP's signing keys in upper case.
+    pub signers: Vec<String>,
+    /// The identity provider in Sigstore's certificates.
+    pub issuer: Option<String>,
+    /// The first signed version.
+    pub since: Option<String>,
+}
+
+impl ReleaseSignature {
+    pub fn applies_to(&self, version: &str) -> bool {
+        self.since.as_deref().and_then(release_of) <= release_of(version)
+    }
+}
+
+/// A kind of signature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum SignatureFormat {
+    /// `file` with the suffixes `.sig` and `.cert` is the output of `cosign sign-blob`.
+    Cosign,
+    /// `file` is a Sigstore bundle with an in-toto statement.
+    Attestation,
+    /// `file` has armored keys, and the checksum file has a cleartext signature.
+    Pgp,
 }
 
 /// The support period and the requirements of one minor version of a stack.

@@ -7,6 +7,7 @@ mod images;
 mod killed;
 mod mirror;
 mod real;
+mod signatures;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};

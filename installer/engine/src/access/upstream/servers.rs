@@ -4,7 +4,8 @@
 //! each release that is asked for, and no later patch release.
 
 use castrum_artifacts::{
-    ArtifactError, UPSTREAM_MIRROR, UpstreamClient, UpstreamSource, mirror_of_all_projects, project_url,
+    ArtifactError, MirrorTrust, UPSTREAM_MIRROR, UpstreamClient, UpstreamSource, mirror_of_all_projects,
+    project_url,
 };
 use castrum_config::stack::release_of;
 use castrum_config::url::is_download_url;
@@ -32,7 +33,7 @@ impl<'a> ReleaseServers<'a> {
             return Err(Error::usage(format!("`{UPSTREAM_MIRROR}` is not the URL of a mirror"))
                 .hint("use an `https://`, `http://` or `file:///` URL without a query, and put a login in `~/.netrc`"));
         }
-        Ok(Self { platform, pins, client: UpstreamClient::default() })
+        Ok(Self { platform, pins, client: UpstreamClient::new(MirrorTrust::Full) })
     }
 
     /// The newest patch release of the version `minor` of the stack's main `project`.
