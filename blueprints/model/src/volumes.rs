@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::names::NodeName;
+use crate::names::{NodeName, Timestamp};
 use crate::units::bytes;
 
 /// The number of rejected nodes that a message lists.
@@ -31,6 +31,24 @@ pub struct StorageReport {
     pub targets: BTreeMap<NodeName, Resources>,
     /// Why each of the other schedulable nodes accepts none, such as `is cordoned`.
     pub unavailable: BTreeMap<NodeName, String>,
+    /// The trash of each node that has any, oldest first.
+    pub trash: BTreeMap<NodeName, Vec<TrashedVolume>>,
+}
+
+/// The files of a deleted claim, which their node still keeps.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TrashedVolume {
+    /// The name that the `PersistentVolume` had.
+    pub name: String,
+    pub claim: Option<ClaimName>,
+    pub deleted_at: Timestamp,
+    /// The disk space in use. `None` if it was not measured.
+    pub bytes: Option<u64>,
+    /// The size of the claim, such as `10Gi`.
+    pub size: String,
+    pub access_modes: Vec<String>,
+    pub storage_class: Option<String>,
 }
 
 impl StorageReport {

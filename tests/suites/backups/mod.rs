@@ -62,6 +62,8 @@ fn claims_return_from_a_directory() {
 }
 
 fn install(world: &TestCluster) {
+    // A deleted claim must come back from its backup, and the scenarios count on the free space of the pools.
+    world.set("stack.settings.local-volumes.trashDays", serde_json::json!(0));
     apply(world);
     mount_pool(&world.root(XFS_NODE), "xfs", POOL_SIZE);
     mount_pool(&world.root(EXT4_NODE), "ext4", POOL_SIZE);

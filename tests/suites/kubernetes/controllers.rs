@@ -117,7 +117,7 @@ fn volumes_are_created_and_deleted_with_their_claims(world: &TestCluster) {
         create_claim(claim, mode);
     }
     workloads::run_job(world, &job_with_claims("many", &claims));
-    let count_files = "find /var/lib/castrum/volume-data -name file | wc -l";
+    let count_files = "find /var/lib/castrum/volume-data/pvc-* -name file | wc -l";
     assert_eq!(world.exec(AGENT, count_files), "6\n");
 
     create_claim("shared", "ReadWriteMany");
@@ -130,6 +130,7 @@ fn volumes_are_created_and_deleted_with_their_claims(world: &TestCluster) {
     world
         .await_kubectl(&["get", "node", AGENT_NODE, "--show-labels"], |row| row.matches("pvc-").count() == 1);
     await_output(world, count_files, "1\n");
+    assert_eq!(world.exec(AGENT, "find /var/lib/castrum/volume-data/trashed-* -name file | wc -l"), "5\n");
 }
 
 fn credentials_reach_only_their_own_objects(world: &TestCluster) {

@@ -10,7 +10,7 @@ use crate::exit;
 use crate::output::{print_document, print_result};
 use crate::terminal::Terminal;
 use crate::view::json::Document;
-use crate::view::volume::volumes_table;
+use crate::view::volume::{trash_table, volumes_table};
 
 pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
@@ -28,6 +28,11 @@ pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
         Volume::Repair(approval) => {
             ops::repair_volumes(&context, &Terminal::approving(global, *approval)).await?
         }
+        Volume::Undelete { claim, new_name, dry_run } => {
+            let terminal = Terminal::approving(global, (*dry_run).into());
+            Box::pin(ops::undelete_volume(&context, &terminal, claim, new_name.as_deref())).await?;
+            true
+        }
     };
 
     print_result(changed, global);
@@ -35,7 +40,8 @@ pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
 }
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
-    let volumes = ops::list_volumes(context).await?;
-    print_document(&Document::Volumes { items: &volumes }, global, |opts| volumes_table(&volumes, opts));
+    let list = ops::list_volumes(context).await?;
+    let document = Document::Volumes { items: &list.volumes, trash: &list.trash };
+    print_document(&document, global, |opts| volumes_table(&list.volumes, opts) + &trash_table(&list, opts));
     Ok(exit::SUCCESS)
 }

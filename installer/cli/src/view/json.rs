@@ -8,7 +8,7 @@ mod results;
 mod runs;
 mod status;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::document;
 use castrum_engine::ops::{
@@ -16,6 +16,7 @@ use castrum_engine::ops::{
     SupportBundle, VolumeInfo,
 };
 use castrum_model::names::{NodeName, ResourcePath};
+use castrum_model::volumes::TrashedVolume;
 use castrum_planner::recover;
 use castrum_planner::software::ReleaseInfo;
 use castrum_provider::conformance::CheckReport;
@@ -105,7 +106,7 @@ pub enum Document<'a> {
     /// `image list` and `image delete`.
     Images { items: &'a [StoredImage] },
     /// `volume list`.
-    Volumes { items: &'a [VolumeInfo] },
+    Volumes { items: &'a [VolumeInfo], trash: &'a BTreeMap<NodeName, Vec<TrashedVolume>> },
     /// `image push`.
     PushedImage(&'a PushedImage),
     /// `support-bundle`.

@@ -1,12 +1,12 @@
 //! Local volumes and their moves.
 
-use castrum_engine::ops::VolumeInfo;
+use castrum_engine::ops::{VolumeInfo, VolumeList};
 use castrum_kube_api::moves::MoveStage;
 use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::text::clean;
 
 use super::Opts;
-use super::style::{Text, bytes, comma_list};
+use super::style::{Text, age, bytes, comma_list};
 use super::table::{Table, cell};
 
 pub fn volumes_table(volumes: &[VolumeInfo], opts: &Opts) -> String {
@@ -21,6 +21,30 @@ pub fn volumes_table(volumes: &[VolumeInfo], opts: &Opts) -> String {
         ]);
     }
     table.render_or("No local volumes.", opts)
+}
+
+/// Empty if the trash is.
+pub fn trash_table(list: &VolumeList, opts: &Opts) -> String {
+    if list.trash.is_empty() {
+        return String::new();
+    }
+
+    let mut table = Table::new(&["CLAIM", "NODE", "USED", "DELETED", "VOLUME"]);
+    for (node, volumes) in &list.trash {
+        for volume in volumes {
+            table.row([
+                cell(clean(&volume.claim.as_ref().map_or_default(ToString::to_string))),
+                cell(node.to_string()),
+                cell(volume.bytes.map_or_else(|| "-".to_owned(), bytes)),
+                cell(age(volume.deleted_at, opts.now).map_or_default(|age| format!("{age} ago"))),
+                cell(clean(&volume.name)),
+            ]);
+        }
+    }
+    format!(
+        "\nIn the trash, from which `castrum volume undelete CLAIM` returns them:\n{}",
+        table.render(opts)
+    )
 }
 
 fn status(info: &VolumeInfo) -> String {

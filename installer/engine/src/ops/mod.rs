@@ -57,7 +57,9 @@ pub use package::{
 pub use provider_check::{
     ProviderCheckOptions, ProviderCheckResult, ProviderInfo, check_provider, list_providers,
 };
-pub use volume::{MoveInfo, VolumeInfo, cancel_move, list_volumes, move_volume, repair_volumes};
+pub use volume::{
+    MoveInfo, VolumeInfo, VolumeList, cancel_move, list_volumes, move_volume, repair_volumes, undelete_volume,
+};
 
 // The types and the simple operations of the lower layers.
 pub use crate::access::admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};

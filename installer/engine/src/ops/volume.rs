@@ -1,16 +1,17 @@
-//! Lists, moves and repairs local volumes.
+//! Lists, moves, repairs and undeletes local volumes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
-use castrum_model::volumes::{LocalVolume, StorageReport, VolumeGroup};
+use castrum_model::volumes::{ClaimName, LocalVolume, StorageReport, TrashedVolume, VolumeGroup};
 use castrum_planner::volume_moves::{PlannedMove, choose_target};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
+use itertools::Itertools as _;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -44,8 +45,14 @@ pub struct MoveInfo {
     pub message: String,
 }
 
-/// Measures all local volumes. They are sorted by claim.
-pub async fn list_volumes(context: &Context) -> Result<Vec<VolumeInfo>, Error> {
+pub struct VolumeList {
+    /// Sorted by claim.
+    pub volumes: Vec<VolumeInfo>,
+    pub trash: BTreeMap<NodeName, Vec<TrashedVolume>>,
+}
+
+/// Measures all local volumes.
+pub async fn list_volumes(context: &Context) -> Result<VolumeList, Error> {
     let storage =
         inspect_volumes(context, &StorageQuery { measure_all: true, ..StorageQuery::default() }).await?;
     let moves = list_moves(context).await?;
@@ -70,7 +77,7 @@ pub async fn list_volumes(context: &Context) -> Result<Vec<VolumeInfo>, Error> {
         }
     }
     volumes.sort_by(|a, b| a.volume.display_name().cmp(b.volume.display_name()));
-    Ok(volumes)
+    Ok(VolumeList { volumes, trash: storage.trash })
 }
 
 /// Moves a volume, and the others of its pods, to `target` or to the best node. `name` is that of a claim, with or without its
@@ -170,6 +177,59 @@ pub async fn repair_volumes(context: &Context, frontend: &dyn Frontend) -> Resul
     approve(frontend, Confirmation::ReassignVolumes(&found))?;
     reassign_misplaced(context, frontend, &storage).await?;
     Ok(true)
+}
+
+/// Takes the newest volume with this `name` out of the trash, and reserves it for its claim, or for the claim `new_name` in
+/// the same namespace.
+pub async fn undelete_volume(
+    context: &Context,
+    frontend: &dyn Frontend,
+    name: &str,
+    new_name: Option<&str>,
+) -> Result<(), Error> {
+    let _operation = Operation::begin(context, frontend, "volume undelete")?;
+    let storage = inspect_volumes(context, &StorageQuery::default()).await?;
+    let (node, trashed, mut claim) = find_trashed(&storage, name)?;
+    if let Some(new_name) = new_name {
+        new_name.clone_into(&mut claim.name);
+    }
+
+    let effect = format!("This takes {} out of the trash of {node}, for the claim {claim}.", trashed.name);
+    approve(frontend, Confirmation::Implied(&clean(&effect)))?;
+    let is_taken = volume_moves::undelete(&kubernetes(context).await?.client, trashed, node, &claim).await?;
+
+    let next_step = if is_taken {
+        "A claim with that name has another volume. Delete that claim and its pods; its own files go to the trash."
+    } else {
+        "If the claim is missing, create it, or run `castrum apply` for one of a release."
+    };
+    frontend.note(&format!("The next claim {} gets the files. {next_step}\n", clean(&claim.to_string())));
+    Ok(())
+}
+
+/// The node, the volume and its claim.
+fn find_trashed<'a>(
+    storage: &'a StorageReport,
+    name: &str,
+) -> Result<(&'a NodeName, &'a TrashedVolume, ClaimName), Error> {
+    let mut matching = Vec::new();
+    for (node, volumes) in &storage.trash {
+        for volume in volumes {
+            let Some(claim) = &volume.claim else { continue };
+            if volume.name == name || claim.name == name || claim.to_string() == name {
+                matching.push((node, volume, claim.clone()));
+            }
+        }
+    }
+
+    if !matching.iter().map(|(_, _, claim)| claim).all_equal() {
+        return Err(Error::usage(format!("the trash has a claim `{name}` of several namespaces"))
+            .hint(format!("write `NAMESPACE/{name}`")));
+    }
+    matching.into_iter().max_by_key(|(_, volume, _)| volume.deleted_at).ok_or_else(|| {
+        Error::usage(format!("no ready node has `{name}` in its trash"))
+            .hint("`castrum volume list` shows the trash, and `castrum backup list` the backups")
+    })
 }
 
 fn running_move(moves: Vec<VolumeMove>, group: &VolumeGroup) -> Option<VolumeMove> {

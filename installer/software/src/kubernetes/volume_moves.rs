@@ -1,18 +1,23 @@
-//! Creates and reads the `VolumeMove` objects that `castrum-kube` carries out.
+//! Asks `castrum-kube` to move a local volume, or to take one out of the trash.
 
 use std::time::Duration;
 
-use castrum_kube_api::keys::{DISK_ANNOTATION, NODE_LABEL, VOLUME_LABEL_PREFIX};
+use castrum_kube_api::keys::{DISK_ANNOTATION, NODE_LABEL, STAGE_READY, VOLUME_LABEL_PREFIX};
 use castrum_kube_api::moves::{MoveSpec, VolumeMove};
+use castrum_kube_api::volumes::local_volume;
 use castrum_model::names::NodeName;
+use castrum_model::volumes::{ClaimName, TrashedVolume};
 use castrum_provider::poll::Poller;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::{
+    Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::jiff;
 use kube::Client;
-use kube::api::{Patch, PatchParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 
-use super::ext::{ApiExt as _, ClientExt as _, Meta};
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::poll::POLL_INTERVAL;
 use crate::Error;
 
@@ -58,4 +63,41 @@ pub async fn reassign(client: &Client, volume: &str, node: &NodeName) -> Result<
         }
     }
     Ok(())
+}
+
+/// Creates the `PersistentVolume` of `trashed` again, reserved for the next claim with the name `claim`, and waits until
+/// `node` has mounted it. Returns whether a claim with that name already has another volume.
+pub async fn undelete(
+    client: &Client,
+    trashed: &TrashedVolume,
+    node: &NodeName,
+    claim: &ClaimName,
+) -> Result<bool, Error> {
+    let reference = ObjectReference {
+        namespace: Some(claim.namespace.clone()),
+        name: Some(claim.name.clone()),
+        ..ObjectReference::default()
+    };
+    let spec = PersistentVolumeSpec {
+        access_modes: Some(trashed.access_modes.clone()),
+        capacity: Some([("storage".to_owned(), Quantity(trashed.size.clone()))].into()),
+        claim_ref: Some(reference),
+        persistent_volume_reclaim_policy: Some("Delete".to_owned()),
+        storage_class_name: trashed.storage_class.clone(),
+        ..PersistentVolumeSpec::default()
+    };
+    let name = &trashed.name;
+    let volumes = client.all::<PersistentVolume>();
+    volumes.create(&PostParams::default(), &local_volume(name, node.as_str(), STAGE_READY, spec)).await?;
+
+    let poller = Poller::new(POLL_INTERVAL, LABEL_TIMEOUT);
+    while volumes.find(name).await?.is_none_or(|volume| volume.annotation(DISK_ANNOTATION) == Some("")) {
+        if !poller.wait().await {
+            return Err(Error::other(format!("{node} has not taken {name} out of its trash"))
+                .hint("see `castrum status` and `castrum volume list`"));
+        }
+    }
+
+    let existing = client.within::<PersistentVolumeClaim>(&claim.namespace).find(&claim.name).await?;
+    Ok(existing.and_then(|claim| claim.spec?.volume_name).is_some_and(|bound| bound != *name))
 }

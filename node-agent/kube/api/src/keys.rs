@@ -22,6 +22,8 @@ pub const STAGE_NEW: &str = "new";
 pub const STAGE_READY: &str = "ready";
 /// On a local volume: the kind of disk that the node chose, `root` or `data`. Data disks can outlive their machine.
 pub const DISK_ANNOTATION: &str = "castrum.internal/disk";
+/// On a local volume whose claim ends with its pod, or holds the test of a backup. Its files do not go to the trash.
+pub const TEMPORARY_ANNOTATION: &str = "castrum.internal/temporary-volume";
 /// On a volume: the provisioner that created it. No other provisioner deletes it.
 pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// On a claim: the Node that the scheduler chose for the first pod that mounts it.

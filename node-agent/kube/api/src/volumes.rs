@@ -1,14 +1,54 @@
 //! The `PersistentVolume`s of the built-in provisioner.
 
 use castrum_model::volumes::ClaimName;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{
+    LocalVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
+    PersistentVolumeSpec, VolumeNodeAffinity,
+};
 use kube::ResourceExt as _;
+use kube::api::ObjectMeta;
 
-use crate::keys::{NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW};
+use crate::keys::{
+    DISK_ANNOTATION, NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW, VOLUME_LABEL_PREFIX,
+};
 
 pub const PROVISIONER: &str = "castrum.internal/local-volumes";
 /// A volume's name is this prefix and the UID of its first claim.
 pub const NAME_PREFIX: &str = "pvc-";
+/// The directory in which a node bind-mounts each of its volumes.
+pub const MOUNT_ROOT: &str = "/var/lib/castrum/volumes";
+/// The subdirectory of a volume that pods get. It exists only while the volume is mounted, so the kubelet cannot give a
+/// pod the empty mount point.
+pub const DATA_DIRECTORY: &str = "data";
+
+/// The object for the directory `name` on `node`. Adds the path and the affinity to `spec`.
+pub fn local_volume(name: &str, node: &str, stage: &str, spec: PersistentVolumeSpec) -> PersistentVolume {
+    let has_label = NodeSelectorRequirement {
+        key: format!("{VOLUME_LABEL_PREFIX}{name}"),
+        operator: "Exists".to_owned(),
+        values: None,
+    };
+    let term = NodeSelectorTerm { match_expressions: Some(vec![has_label]), match_fields: None };
+    let selector = NodeSelector { node_selector_terms: vec![term] };
+    let spec = PersistentVolumeSpec {
+        local: Some(LocalVolumeSource {
+            path: format!("{MOUNT_ROOT}/{name}/{DATA_DIRECTORY}"),
+            fs_type: None,
+        }),
+        node_affinity: Some(VolumeNodeAffinity { required: Some(selector) }),
+        ..spec
+    };
+
+    let annotations =
+        [(PROVISIONED_BY_ANNOTATION, PROVISIONER), (STAGE_ANNOTATION, stage), (DISK_ANNOTATION, "")];
+    let metadata = ObjectMeta {
+        name: Some(name.to_owned()),
+        labels: Some([(NODE_LABEL.to_owned(), node.to_owned())].into()),
+        annotations: Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
+        ..ObjectMeta::default()
+    };
+    PersistentVolume { metadata, spec: Some(spec), status: None }
+}
 
 /// A `PersistentVolume` of this provisioner.
 #[derive(Debug, Clone, PartialEq)]

@@ -20,5 +20,6 @@ pub(crate) mod pods;
 pub mod provisioner;
 pub mod rsync;
 mod server;
+pub(crate) mod trash;
 pub(crate) mod tree;
 mod usage;

@@ -18,6 +18,7 @@ settings:
     description: Whether the data of a new volume is deleted with its claim (`Delete`) or kept (`Retain`).
     schema: {enum: [Delete, Retain]}
     default: Delete
+  trashDays: {description: "How many days the files of a deleted claim stay in the trash, while their disk has room.", type: integer, min: 0, max: 365, default: 7}
 credentials:
   trust: [api, volumes]
   onRenewal: none

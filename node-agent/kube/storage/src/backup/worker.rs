@@ -27,7 +27,7 @@ use tokio::time::sleep;
 
 use crate::volumes::disks::{self, CopyState, DATA_DIRECTORY, Inventory};
 use crate::volumes::location::FileLocation;
-use crate::volumes::pods;
+use crate::volumes::{pods, trash};
 use freeze::Freeze;
 use protocol::{BUFFER_BYTES, Failure, NodeVolumes, PORT, Request, ResticAction};
 use restic::Restic;
@@ -217,8 +217,11 @@ impl Args {
     fn volumes(&self) -> Result<NodeVolumes> {
         let inventory = self.inventory()?;
         let has_images = has_manifest(&self.images().join("registry/v2/repositories"))?;
-        let mut report =
-            NodeVolumes { free_bytes: inventory.free_bytes(), has_images, ..NodeVolumes::default() };
+        let mut report = NodeVolumes {
+            free_bytes: trash::available_bytes(&inventory),
+            has_images,
+            ..NodeVolumes::default()
+        };
 
         for (name, _) in inventory.in_state(CopyState::Active) {
             report.volumes.insert(name.clone());

@@ -17,6 +17,9 @@ pub struct Args {
     /// The rsync program
     #[arg(long)]
     pub(super) rsync: PathBuf,
+    /// How many days the files of a deleted claim stay in the trash
+    #[arg(long)]
+    pub(super) trash_days: u32,
     #[command(flatten)]
     pub(super) tls: TlsFiles,
     /// The mount points of the data disks; without any, volumes are on the root disk

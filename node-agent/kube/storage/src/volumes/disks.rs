@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use castrum_kube_api::volumes::NAME_PREFIX;
+pub use castrum_kube_api::volumes::DATA_DIRECTORY;
+use castrum_kube_api::volumes::{MOUNT_ROOT, NAME_PREFIX};
 use k8s_openapi::jiff;
-use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatVfs, StatxAttributes, StatxFlags};
 use rustix::mount::UnmountFlags;
 use strum::VariantArray;
 
@@ -21,11 +22,6 @@ pub const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
 /// A file beside `data` with the ID of a restore and the inode of the directory that it has filled. The inode tells on which side
 /// of an exchange that directory is.
 const RESTORE_MARKER: &str = "restore";
-/// The directory in which a node bind-mounts each of its volumes.
-pub const MOUNT_ROOT: &str = "/var/lib/castrum/volumes";
-/// The subdirectory of a volume that pods get. It exists only while the volume is mounted, so the kubelet cannot give a
-/// pod the empty mount point.
-pub const DATA_DIRECTORY: &str = "data";
 
 /// The state of one copy of a volume. It is part of the directory's name, so it changes atomically and survives a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -40,7 +36,9 @@ pub enum CopyState {
     Superseded,
     /// The files of a backup, until they replace those of the active copy.
     Restored,
-    /// Waits for the [`Trash`].
+    /// The files of a deleted claim, for as long as a user can get them back.
+    Trashed,
+    /// Waits for the [`Eraser`].
     Deleted,
 }
 
@@ -52,6 +50,7 @@ impl CopyState {
             Self::Frozen => "frozen-",
             Self::Superseded => "superseded-",
             Self::Restored => "restored-",
+            Self::Trashed => "trashed-",
             Self::Deleted => "deleted-",
         }
     }
@@ -65,7 +64,7 @@ pub struct Inventory {
     /// The mount points that have no disk.
     pub unmounted: Vec<PathBuf>,
     /// The directories in which new volumes may be created.
-    pools: Vec<PathBuf>,
+    pub pools: Vec<PathBuf>,
 }
 
 impl Inventory {
@@ -81,6 +80,13 @@ impl Inventory {
                 .with_context(|| format!("failed to read the volumes in {}", pool.display()))?;
         }
         inventory.pools = if disks.is_empty() { vec![ROOT_POOL.into()] } else { disk_pools };
+        Ok(inventory)
+    }
+
+    /// Only the copies in one directory.
+    pub fn of_pool(pool: &Path) -> Result<Self> {
+        let mut inventory = Self::default();
+        inventory.scan(pool)?;
         Ok(inventory)
     }
 
@@ -117,11 +123,6 @@ impl Inventory {
     pub fn in_state(&self, state: CopyState) -> impl Iterator<Item = (&String, &PathBuf)> {
         let copies = self.copies.iter().filter(move |((own, _), _)| *own == state);
         copies.map(|((_, name), directory)| (name, directory))
-    }
-
-    /// The space for new volumes on the disk that has the most.
-    pub fn free_bytes(&self) -> u64 {
-        self.pools.iter().map(|pool| free_bytes(pool)).max().unwrap_or(0)
     }
 
     /// The directory for a new copy: that of the active copy, or else the one with the most free space.
@@ -224,7 +225,7 @@ fn write_marker(copy: &Path, text: &str) -> io::Result<()> {
 /// Durably gives `directory` the name for a copy in `state`, and returns its new path.
 fn rename(directory: &Path, state: CopyState, name: &str) -> io::Result<PathBuf> {
     let mut renamed = directory.with_file_name(format!("{}{name}", state.prefix()));
-    // The trash may still hold an earlier copy.
+    // An earlier copy may not be erased yet.
     if state == CopyState::Deleted {
         renamed.set_extension(jiff::Timestamp::now().as_nanosecond().to_string());
     }
@@ -233,16 +234,18 @@ fn rename(directory: &Path, state: CopyState, name: &str) -> io::Result<PathBuf>
     Ok(renamed)
 }
 
-/// Leaves a reserve, because the kubelet evicts pods once less than 15 % of the root disk is free. A node in a container sees
-/// the whole disk of its host, so its kubelet has a fixed threshold.
+/// The room above the disk's [`reserve`].
 pub fn free_bytes(pool: &Path) -> u64 {
     let Ok(disk) = rustix::fs::statvfs(pool) else { return 0 };
+    (disk.f_bavail * disk.f_frsize).saturating_sub(reserve(pool, &disk))
+}
+
+/// The bytes that must stay free, because the kubelet evicts pods once less than 15 % of the root disk is. A node in a
+/// container sees the whole disk of its host, so its kubelet has a fixed threshold.
+pub fn reserve(pool: &Path, disk: &StatVfs) -> u64 {
     let percent = if is_on_root_disk(pool) { 16 } else { 5 };
-    let mut reserve = disk.f_blocks * disk.f_frsize / 100 * percent;
-    if Path::new("/run/systemd/container").exists() {
-        reserve = reserve.min(1 << 30);
-    }
-    (disk.f_bavail * disk.f_frsize).saturating_sub(reserve)
+    let reserve = disk.f_blocks * disk.f_frsize / 100 * percent;
+    if Path::new("/run/systemd/container").exists() { reserve.min(1 << 30) } else { reserve }
 }
 
 /// A data disk can also be a bind mount from the disk that the kubelet watches.
@@ -285,12 +288,12 @@ pub fn is_pod_mount(line: &str, name: &str) -> bool {
 
 /// Deletes the files of discarded volumes in the background, because that can take minutes.
 #[derive(Default)]
-pub struct Trash {
+pub struct Eraser {
     process: Option<Child>,
 }
 
-impl Trash {
-    pub fn empty(&mut self, inventory: &Inventory) -> Result<()> {
+impl Eraser {
+    pub fn run(&mut self, inventory: &Inventory) -> Result<()> {
         let succeeded = match self.process.as_mut().map(Child::try_wait).transpose()? {
             Some(None) => return Ok(()),
             Some(Some(status)) => status.success(),
@@ -298,17 +301,20 @@ impl Trash {
         };
 
         self.process = None;
-        let discarded: Vec<_> =
-            inventory.in_state(CopyState::Deleted).map(|(_, directory)| directory).collect();
-        if let Some(first) = discarded.first() {
-            // `remove_dir_all` would also empty a file system that a privileged pod has mounted in the volume.
-            let process =
-                Command::new("rm").args(["-rf", "--one-file-system", "--"]).args(&discarded).spawn();
-            self.process = Some(process.context("failed to run rm")?);
+        if let Some((_, first)) = inventory.in_state(CopyState::Deleted).next() {
+            self.process = Some(erase_command(inventory).spawn().context("failed to run rm")?);
             ensure!(succeeded, "failed to delete {}: see the log of local-volumes", first.display());
         }
         Ok(())
     }
+}
+
+/// Deletes the discarded copies. `remove_dir_all` would also empty a file system that a privileged pod has mounted in one.
+pub fn erase_command(inventory: &Inventory) -> Command {
+    let mut command = Command::new("rm");
+    command.args(["-rf", "--one-file-system", "--"]);
+    command.args(inventory.in_state(CopyState::Deleted).map(|(_, directory)| directory));
+    command
 }
 
 /// Bind-mounts a volume's directory at the path that its `PersistentVolume` names, unless it is mounted there.
@@ -357,11 +363,7 @@ mod tests {
     fn repeated_activation_never_brings_the_old_files_back() {
         let pool = tempfile::tempdir().unwrap();
         let path = |name: &str| pool.path().join(name);
-        let inventory = || {
-            let mut inventory = Inventory::default();
-            inventory.scan(pool.path()).unwrap();
-            inventory
-        };
+        let inventory = || Inventory::of_pool(pool.path()).unwrap();
         fs::create_dir_all(path("pvc-1/data/old")).unwrap();
         fs::create_dir_all(path("scratch/data/new")).unwrap();
         stage_restored(&path("scratch"), "pvc-1", "job").unwrap();

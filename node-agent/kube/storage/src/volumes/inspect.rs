@@ -131,6 +131,11 @@ impl Snapshot {
             }
         }
 
+        let answers = self.usage.iter().filter_map(|(name, usage)| Some((name, usage.as_ref().ok()?)));
+        for (name, usage) in answers.filter(|(_, usage)| !usage.trash.is_empty()) {
+            report.trash.insert(name.clone(), usage.trash.clone());
+        }
+
         let mut by_node: BTreeMap<NodeName, Vec<LocalVolume>> = BTreeMap::new();
         for (node, volume) in self.volumes.iter().filter_map(|object| self.local_volume(object)) {
             by_node.entry(node).or_default().push(volume);
@@ -174,7 +179,12 @@ impl Snapshot {
         let is_elsewhere = holders.len() == 1 && !holders.contains_key(&node) && !is_moving;
 
         let is_known = self.usage.get(&node).is_none_or(Result::is_ok);
-        let is_lost = is_known && holders.is_empty() && volume.state == VolumeState::Ready && !is_moving;
+        // The node is about to take such a volume out of its trash.
+        let own_usage = self.usage.get(&node).and_then(|usage| usage.as_ref().ok());
+        let is_in_trash =
+            own_usage.is_some_and(|usage| usage.trash.iter().any(|own| own.name == volume.name));
+        let is_missing = is_known && holders.is_empty() && !is_in_trash;
+        let is_lost = is_missing && volume.state == VolumeState::Ready && !is_moving;
 
         let local = LocalVolume {
             is_lost,

@@ -12,15 +12,17 @@ use kube::Api;
 
 pub use super::args::Args;
 use super::changes::Baselines;
-use super::disks::{self, CopyState, Inventory, Trash};
+use super::disks::{self, CopyState, Eraser, Inventory};
 use super::moves::participant::Participant;
-use super::{move_objects, server, usage};
+use super::{move_objects, server, trash, usage};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Action {
     Create,
     MarkReady,
     Delete,
+    /// The volume exists again, after `castrum volume undelete` or a restore of etcd.
+    Undelete,
 }
 
 /// A ready volume whose directory is missing has lost its data, as on a replaced machine. It gets no new directory, so
@@ -31,7 +33,9 @@ fn decide(volume: &Volume, inventory: &Inventory) -> Option<Action> {
     if !exists && !inventory.unmounted.is_empty() {
         return None;
     }
+    let is_in_trash = !exists && inventory.get(CopyState::Trashed, &volume.name).is_some();
     match volume.state {
+        VolumeState::New | VolumeState::Ready if is_in_trash => Some(Action::Undelete),
         VolumeState::New if exists => Some(Action::MarkReady),
         VolumeState::New => Some(Action::Create),
         VolumeState::Ready => None,
@@ -54,9 +58,13 @@ async fn execute(
 
     if action == Action::Delete {
         inventory.change(&volume.name, CopyState::Restored, CopyState::Deleted)?;
-        inventory.change(&volume.name, CopyState::Active, CopyState::Deleted)?;
+        trash::put(inventory, &object, castrum_backup::now())?;
         return Ok(delete_object(api, &object).await?);
     }
+    if action == Action::Undelete {
+        inventory.change(&volume.name, CopyState::Trashed, CopyState::Active)?;
+    }
+
     let directory = match inventory.get(CopyState::Active, &volume.name) {
         Some(directory) => directory,
         None => &inventory.create(CopyState::Active, &volume.name)?,
@@ -77,13 +85,13 @@ pub async fn run(args: Args) -> Result<()> {
     let volumes = controller.watch(api.clone(), &node_selector(args.node.as_str()), Volume::from_object);
     let moves = move_objects::watch(&controller, &client);
     let mut participant = Participant::new(Arc::clone(&args), client.clone(), &controller);
-    let mut trash = Trash::default();
+    let mut eraser = Eraser::default();
     let baselines = Arc::new(Baselines::default());
 
     let reconcile = async || {
         // Mounting needs no API. A directory without a PersistentVolume, as after a restore of etcd, is kept.
         let mut inventory = Inventory::read(&args.disks)?;
-        let mut outcome = trash.empty(&inventory);
+        let mut outcome = eraser.run(&inventory);
         for (name, directory) in inventory.in_state(CopyState::Active) {
             outcome = outcome.and(disks::mount(name, directory));
         }
@@ -110,6 +118,7 @@ pub async fn run(args: Args) -> Result<()> {
         result = controller.run(reconcile) => result,
         result = server::serve(Arc::clone(&args), client, Arc::clone(&baselines)) => result,
         result = usage::export(&args.disks) => result,
+        result = trash::keep_sweeping(&args.disks, args.trash_days) => result,
     }
 }
 
@@ -127,6 +136,16 @@ mod tests {
     #[test]
     fn lost_volume_is_not_recreated_empty() {
         assert_eq!(actions(&Inventory::default()), [Some(Action::Create), None, Some(Action::Delete)]);
+    }
+
+    #[test]
+    fn volume_that_exists_again_gets_its_files_from_the_trash() {
+        let mut inventory = Inventory::default();
+        inventory.copies.insert((CopyState::Trashed, "pvc-1".to_owned()), "/pool/trashed-pvc-1".into());
+        assert_eq!(
+            actions(&inventory),
+            [Some(Action::Undelete), Some(Action::Undelete), Some(Action::Delete)]
+        );
     }
 
     #[test]

@@ -7,25 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
+use castrum_kube_api::claims::ends_with_pod;
 use castrum_kube_api::keys::{
-    DISK_ANNOTATION, PROVISIONED_BY_ANNOTATION, SELECTED_NODE_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW,
-    STORAGE_NODE_LABEL, VOLUME_LABEL_PREFIX,
+    SELECTED_NODE_ANNOTATION, STAGE_NEW, STORAGE_NODE_LABEL, TEMPORARY_ANNOTATION, VOLUME_LABEL_PREFIX,
 };
-use castrum_kube_api::volumes::{NAME_PREFIX, PROVISIONER, Volume};
+use castrum_kube_api::volumes::{NAME_PREFIX, PROVISIONER, Volume, local_volume};
 use castrum_kube_runtime::api::{self, MergePatch, NODE_LABEL, api_of, ignore_race, is_cordoned};
 use castrum_kube_runtime::controller::Controller;
 use castrum_kube_runtime::events::Warnings;
 use castrum_kube_runtime::eviction::is_cordoned_for_move;
 use castrum_kube_runtime::status::describe;
-use k8s_openapi::api::core::v1::{
-    LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
-    PersistentVolumeClaim, PersistentVolumeSpec, VolumeNodeAffinity,
-};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::api::{ObjectMeta, PostParams};
+use kube::api::PostParams;
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 
-use super::disks::{DATA_DIRECTORY, MOUNT_ROOT};
 use super::growth::Growth;
 use super::moves::{coordinator, cordon};
 use super::{holds, move_objects};
@@ -115,39 +111,24 @@ fn unsupported_feature(claim: &PersistentVolumeClaim, class: &StorageClass) -> O
 }
 
 fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &StorageNode) -> PersistentVolume {
-    let name = volume_name(claim);
     let requested = claim.spec.clone().unwrap_or_default();
-    let has_label = NodeSelectorRequirement {
-        key: format!("{VOLUME_LABEL_PREFIX}{name}"),
-        operator: "Exists".to_owned(),
-        values: None,
-    };
-    let term = NodeSelectorTerm { match_expressions: Some(vec![has_label]), match_fields: None };
-    let selector = NodeSelector { node_selector_terms: vec![term] };
-    let path = format!("{MOUNT_ROOT}/{name}/{DATA_DIRECTORY}");
-
     let is_scratch = claim.metadata.namespace.as_deref() == Some(VERIFY_NAMESPACE);
     let reclaim_policy = if is_scratch { Some("Delete".to_owned()) } else { class.reclaim_policy.clone() };
     let spec = PersistentVolumeSpec {
         access_modes: requested.access_modes,
         capacity: requested.resources.and_then(|resources| resources.requests),
         claim_ref: Some(claim.object_ref(&())),
-        local: Some(LocalVolumeSource { path, fs_type: None }),
         mount_options: class.mount_options.clone(),
-        node_affinity: Some(VolumeNodeAffinity { required: Some(selector) }),
         persistent_volume_reclaim_policy: reclaim_policy,
         storage_class_name: class.metadata.name.clone(),
         ..PersistentVolumeSpec::default()
     };
-    let annotations =
-        [(PROVISIONED_BY_ANNOTATION, PROVISIONER), (STAGE_ANNOTATION, STAGE_NEW), (DISK_ANNOTATION, "")];
-    let metadata = ObjectMeta {
-        name: Some(name),
-        labels: Some([(NODE_LABEL.to_owned(), node.castrum_name.clone())].into()),
-        annotations: Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
-        ..ObjectMeta::default()
-    };
-    PersistentVolume { metadata, spec: Some(spec), status: None }
+
+    let mut volume = local_volume(&volume_name(claim), &node.castrum_name, STAGE_NEW, spec);
+    if is_scratch || ends_with_pod(claim) {
+        volume.annotations_mut().insert(TEMPORARY_ANNOTATION.to_owned(), "true".to_owned());
+    }
+    volume
 }
 
 /// The patches, by Node name, that give each Node the labels of exactly its volumes.

@@ -12,6 +12,7 @@ use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use castrum_kube_runtime::server::accept_tls;
 use castrum_kube_runtime::status::describe;
 use castrum_kube_runtime::wire::{self, ClientStream, read_line, write_line};
+use castrum_model::volumes::TrashedVolume;
 use kube::Client;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,7 @@ use tokio_rustls::{TlsConnector, server};
 use super::args::Args;
 use super::changes::{BaselineId, Baselines, Changes, MAX_LIST_BYTES};
 use super::disks::{self, CopyState, DATA_DIRECTORY, Inventory};
-use super::{move_objects, rsync};
+use super::{move_objects, rsync, trash};
 
 const PORT: u16 = 6450;
 /// The common names in the certificates of a master, and of a node before its name.
@@ -56,6 +57,8 @@ pub struct Usage {
     pub free_bytes: u64,
     /// The volumes that the node has mounted, with their disk space in bytes if it was measured.
     pub volumes: BTreeMap<String, Option<u64>>,
+    #[serde(default)]
+    pub trash: Vec<TrashedVolume>,
 }
 
 /// Sends a request. Returns the response and the connection.
@@ -163,5 +166,8 @@ async fn usage(args: &Args, caller: &str, measure: bool) -> Result<Usage> {
     for (name, directory) in inventory.in_state(CopyState::Active) {
         volumes.insert(name.clone(), if measure { disks::disk_usage(directory, &[]).await } else { None });
     }
-    Ok(Usage { free_bytes: inventory.free_bytes(), volumes })
+    if measure {
+        trash::measure(&inventory).await;
+    }
+    Ok(Usage { free_bytes: trash::available_bytes(&inventory), volumes, trash: trash::list(&inventory) })
 }

@@ -12,6 +12,7 @@ use castrum_kube_runtime::status::describe;
 use tokio::time::{sleep, timeout};
 
 use super::disks::{self, CopyState, Inventory};
+use super::trash;
 
 /// The node exporter serves the files in this directory.
 const METRICS_FILE: &str = "/run/castrum/metrics/volumes.prom";
@@ -39,6 +40,8 @@ pub async fn export(disks: &[PathBuf]) -> Result<()> {
 
 async fn update(disks: &[PathBuf], measurements: &mut BTreeMap<String, Measurement>) -> Result<()> {
     let inventory = Inventory::read(disks)?;
+    let _ = timeout(MEASURE_TIMEOUT, trash::measure(&inventory)).await;
+
     measurements.retain(|name, _| inventory.get(CopyState::Active, name).is_some());
     for (name, directory) in inventory.in_state(CopyState::Active) {
         if measurements.get(name).is_none_or(|last| last.due <= Instant::now()) {

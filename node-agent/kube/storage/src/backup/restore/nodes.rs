@@ -125,5 +125,5 @@ async fn read_usage(cluster: &Cluster, node: &Node, staged: &[StagedVolume]) -> 
 
     let own = staged.iter().filter(|volume| volume.node == worker.node).map(|volume| volume.volume.clone());
     let volumes = found.volumes.into_iter().chain(own).map(|name| (name, None)).collect();
-    Ok(Usage { free_bytes: found.free_bytes, volumes })
+    Ok(Usage { free_bytes: found.free_bytes, volumes, trash: Vec::new() })
 }

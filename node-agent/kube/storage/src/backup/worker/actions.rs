@@ -15,6 +15,7 @@ use super::scratch::{self, Scratch};
 use super::{Args, Directory, first_failure};
 use crate::volumes::disks::{self, CopyState, DATA_DIRECTORY};
 use crate::volumes::location::FileLocation;
+use crate::volumes::trash;
 use crate::volumes::tree::{self, file_id};
 
 /// Restic reads every hole and every hard link, which cost a tenant nothing. This many bytes of them take it about an hour.
@@ -130,7 +131,10 @@ async fn restore(
 async fn restore_to_scratch(restic: Restic, snapshot: &ResticSnapshot, parent: &Path) -> Result<Scratch> {
     scratch::sweep(&[parent.to_owned()]).await;
     let scratch = Scratch::create(parent)?;
-    scratch.require_room(snapshot.bytes)?;
+    let pool = parent.to_owned();
+    let needed = snapshot.bytes;
+    spawn_blocking(move || trash::make_room(&pool, needed)).await??;
+    scratch.require_room(needed)?;
 
     let data = scratch.path.join(DATA_DIRECTORY);
     fs::create_dir(&data)?;

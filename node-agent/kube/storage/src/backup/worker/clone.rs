@@ -21,6 +21,7 @@ use super::{Args, POLL_INTERVAL};
 use crate::volumes::flush::{Flush, tracks_changes};
 use crate::volumes::location::FileLocation;
 use crate::volumes::pods::Pods;
+use crate::volumes::trash;
 use crate::volumes::tree::{self, Cancellation};
 
 const MAX_ATTEMPTS: usize = 3;
@@ -200,6 +201,7 @@ impl VolumeClone {
                 needed += entry.metadata.blocks() * 512 / entry.metadata.nlink().max(1);
                 cancellation.check()
             })?;
+            trash::make_room(pool, needed)?;
             scratch.require_room(needed)?;
         }
         Ok(Self { copy: TreeCopy::new(&scratch.path)?, source, scratch, has_reflinks, tracks_changes })

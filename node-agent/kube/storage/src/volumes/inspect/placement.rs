@@ -113,7 +113,8 @@ mod tests {
         });
         let usage = disks.map(|(name, free_bytes, _)| {
             let wal = (has_wal && name == home).then(|| ("pvc-wal".to_owned(), None));
-            (name.parse::<NodeName>().unwrap(), Ok(Usage { free_bytes, volumes: wal.into_iter().collect() }))
+            let usage = Usage { free_bytes, volumes: wal.into_iter().collect(), trash: Vec::new() };
+            (name.parse::<NodeName>().unwrap(), Ok(usage))
         });
         let volumes = ["data", "wal"].map(|claim| {
             json!({
