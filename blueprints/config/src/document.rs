@@ -23,6 +23,7 @@ mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_input::{Undecodable, limits};
 use castrum_model::diagnostic::is_unprintable;
 use serde_json::Value;
 
@@ -39,7 +40,7 @@ pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
 pub use formats::{duration, parse_chart, seconds};
 
 /// The maximum size of a blueprint in bytes. Reading one more byte is enough to detect an oversized file.
-pub const BYTES_LIMIT: usize = 1024 * 1024;
+pub const BYTES_LIMIT: usize = limits::BLUEPRINT_BYTES;
 
 /// A parsed blueprint file with its syntax, type and key diagnostics.
 #[derive(Debug, Clone)]
@@ -180,23 +181,23 @@ pub(crate) fn is_zone(text: &str) -> bool {
     formats::StringFormat::Zone.accepts(text)
 }
 
-/// Decodes `bytes`, rejecting oversized input, invalid UTF-8 and invisible characters.
+/// Decodes `bytes`, rejecting oversized input, other encodings than UTF-8 and UTF-16, and invisible characters.
 fn decode_source(file: &str, bytes: &[u8], diagnostics: &mut DiagnosticCollector) -> Option<Source> {
-    if bytes.len() > BYTES_LIMIT {
-        let message = format!("the file exceeds the blueprint size limit of {} KiB", BYTES_LIMIT / 1024);
-        diagnostics.add(&Source::new(file, ""), || SpanDiagnostic::new(Code::TooLarge, Span::at(0), message));
-        return None;
-    }
-
-    // The first chunk is the longest valid prefix and the invalid bytes that follow it, if there are any.
-    let chunk = bytes.utf8_chunks().next();
-    let source = Source::new(file, chunk.as_ref().map_or("", |chunk| chunk.valid()));
-    if let Some(byte) = chunk.and_then(|chunk| chunk.invalid().first()) {
-        let message = format!("invalid UTF-8: unexpected byte 0x{byte:02x}");
-        let diagnostic = SpanDiagnostic::new(Code::BadText, Span::at(source.text.len()), message);
-        diagnostics.add(&source, || diagnostic.hint("save the file as UTF-8"));
-        return None;
-    }
+    let source = match limits::BLUEPRINT.decode(bytes).map_err(std::io::Error::downcast::<Undecodable>) {
+        Ok(text) => Source::new(file, &text),
+        Err(Ok(Undecodable { before, cause })) => {
+            let diagnostic =
+                SpanDiagnostic::new(Code::BadText, Span::at(before.len()), format!("this line {cause}"));
+            diagnostics.add(&Source::new(file, &before), || diagnostic.hint("save the file as UTF-8"));
+            return None;
+        }
+        Err(Err(_too_large)) => {
+            let message = format!("the file exceeds the blueprint size limit of {} KiB", BYTES_LIMIT / 1024);
+            diagnostics
+                .add(&Source::new(file, ""), || SpanDiagnostic::new(Code::TooLarge, Span::at(0), message));
+            return None;
+        }
+    };
 
     let refused = |c: char| is_unprintable(c) && !matches!(c, '\n' | '\r' | '\t');
     if let Some((at, c)) = source.text.char_indices().find(|(_, c)| refused(*c)) {

@@ -2,6 +2,7 @@
 //!
 //! Choose one of the [`limits`], and call [`Limit::read_text`]. An error states the cause, and the caller names the file.
 
+mod directory;
 pub mod limits;
 mod read;
 mod text;
@@ -9,6 +10,7 @@ mod yaml;
 
 use std::{fmt, io};
 
+pub use directory::in_file;
 pub use read::open;
 pub use text::Undecodable;
 pub use yaml::YamlBudget;

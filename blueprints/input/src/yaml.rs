@@ -16,6 +16,8 @@ const MAX_DEPTH: usize = 100;
 #[derive(Debug)]
 pub struct YamlBudget {
     limit: Limit,
+    /// The length of the texts, with their comments and indentation.
+    written: u64,
     expanded: Size,
     /// A parser keeps one more copy of a value for each anchor that encloses it.
     anchored: Size,
@@ -53,12 +55,17 @@ impl Node {
 
 impl YamlBudget {
     pub fn new(limit: Limit) -> Self {
-        Self { limit, expanded: Size::default(), anchored: Size::default() }
+        Self { limit, written: 0, expanded: Size::default(), anchored: Size::default() }
     }
 
     /// Counts all documents of `text`, in time that is linear in its length. An error names the line. Its kind is
     /// [`io::ErrorKind::FileTooLarge`] past the limit, and [`io::ErrorKind::InvalidData`] for a syntax error.
     pub fn add(&mut self, text: &str) -> io::Result<()> {
+        self.written += text.len() as u64;
+        if self.written > self.limit.bytes {
+            return Err(too_large(format!("the text exceeds the limit of {}", self.limit)));
+        }
+
         let mut options = Options::default();
         options.set_emit_comments(false);
         let mut anchors: BTreeMap<usize, Node> = BTreeMap::new();
@@ -99,6 +106,14 @@ impl YamlBudget {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::add`], but leaves a syntax error to the program that reads `text`.
+    pub fn add_unchecked(&mut self, text: &str) -> io::Result<()> {
+        match self.add(text) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(()),
+            result => result,
+        }
     }
 
     /// Counts a node that begins on `line`, inside `levels` lists and maps.

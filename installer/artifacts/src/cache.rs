@@ -15,6 +15,7 @@ use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use castrum_common::atomic;
+use castrum_input::Limit;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
@@ -22,7 +23,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::{NamedTempFile, TempDir, TempPath};
 
-use super::download::Downloader;
+use super::download::download;
 use super::{ArtifactError, Result};
 
 /// A content-addressed cache directory on the local machine.
@@ -78,10 +79,10 @@ impl Cache {
     }
 
     /// Downloads a file whose digest is not known yet.
-    pub async fn import_url(&self, url: &str) -> Result<Blob> {
+    pub async fn import_url(&self, url: &str, limit: Limit) -> Result<Blob> {
         let staging = self.staging()?;
         let path = staging.path().join("download");
-        Downloader::default().download(url, &path).await?;
+        download(url, None, &path, limit).await?;
         self.import_file(&path)
     }
 

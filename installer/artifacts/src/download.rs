@@ -4,13 +4,14 @@
 //! the file, because the rest of a URL or a redirect may hold a token.
 
 use std::env;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use backon::Retryable as _;
 use castrum_download::{Client, Error, IDLE_TIMEOUT};
+use castrum_input::{Limit, limits};
 use reqwest::{StatusCode, Url};
 
 use super::{ArtifactError, Result};
@@ -26,28 +27,55 @@ pub(crate) struct Downloader(Client);
 impl Downloader {
     /// Writes the content of `url` to `to`. Fails with [`ArtifactError::NotOnServer`] if the file does not exist.
     pub(crate) async fn download(&self, url: &str, to: &Path) -> Result<()> {
+        self.download_within(url, None, to, limits::DOWNLOAD).await
+    }
+
+    /// Like [`Self::download`], with another limit. `own_login` is a user and a password that replace those of `~/.netrc`.
+    pub(crate) async fn download_within(
+        &self,
+        url: &str,
+        own_login: Option<(String, String)>,
+        to: &Path,
+        limit: Limit,
+    ) -> Result<()> {
         if let Some(path) = url.strip_prefix("file://") {
-            return match tokio::fs::copy(path, to).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => Err(not_on_server(url)),
-                copied => copied.map(drop).map_err(ArtifactError::file("copy", path)),
+            return match copy(Path::new(path), to, limit).await {
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                    Err(not_on_server(url))
+                }
+                copied => copied.map_err(ArtifactError::file("copy", path)),
             };
         }
 
         let attempt = || async {
             let _clock = hold_virtual_clock();
-            self.0.download(url, login(url), to, 0, |_, _| ()).await
+            self.0.download(url, own_login.clone().or_else(|| login(url)), to, 0, limit, |_, _| ()).await
         };
         let downloaded = attempt.retry(RETRY_DELAYS.into_iter()).when(Error::is_transient).await;
 
         downloaded.map_err(|error| match error {
             Error::Write(source) => ArtifactError::file("write", to)(source),
             Error::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => not_on_server(url),
-            Error::Status(StatusCode::UNAUTHORIZED) => {
+            Error::Status(StatusCode::UNAUTHORIZED) if own_login.is_none() => {
                 failed(url, format!("{error}; put the login for an HTTPS server in `~/.netrc`"))
             }
             _ => failed(url, error.to_string()),
         })
     }
+}
+
+/// Writes the content of `url` to `to`, outside the cache. `login` is a user and a password.
+pub async fn download(url: &str, login: Option<(String, String)>, to: &Path, limit: Limit) -> Result<()> {
+    Downloader::default().download_within(url, login, to, limit).await
+}
+
+async fn copy(from: &Path, to: &Path, limit: Limit) -> io::Result<()> {
+    let metadata = from.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    limit.check(metadata.len())?;
+    tokio::fs::copy(from, to).await.map(drop)
 }
 
 /// Keeps a simulation's clock from skipping ahead to a timeout, until the result is dropped or [`IDLE_TIMEOUT`] has really
@@ -63,7 +91,13 @@ fn failed(url: &str, detail: String) -> ArtifactError {
 }
 
 fn not_on_server(url: &str) -> ArtifactError {
-    ArtifactError::NotOnServer { name: file_name(url).to_owned(), host: host(url) }
+    let path = url.strip_prefix("file://").map(Path::new);
+    let missing = path.and_then(|path| path.ancestors().take_while(|part| !part.exists()).last());
+    ArtifactError::NotOnServer {
+        name: file_name(url).to_owned(),
+        host: host(url),
+        missing: missing.map(Path::to_owned),
+    }
 }
 
 fn host(url: &str) -> String {
@@ -77,8 +111,8 @@ fn host(url: &str) -> String {
 fn login(url: &str) -> Option<(String, String)> {
     let url = Url::parse(url).ok().filter(|url| url.scheme() == "https")?;
     let default = || Some(PathBuf::from(env::var_os("HOME")?).join(".netrc"));
-    let text = std::fs::read_to_string(env::var_os("NETRC").map(PathBuf::from).or_else(default)?).ok()?;
-    netrc_login(&text, url.host_str()?)
+    let path = env::var_os("NETRC").map(PathBuf::from).or_else(default)?;
+    netrc_login(&limits::CONFIGURATION.read_text(&path).ok()?, url.host_str()?)
 }
 
 /// Finds the entry of `host` in netrc(5) format. The `default` entry is ignored, so that no other host gets a password.
@@ -125,6 +159,17 @@ mod tests {
         Downloader::default().download(&url, file.path()).await.unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"ok");
         server.join().unwrap();
+    }
+
+    #[tokio::test]
+    async fn wrong_directory_of_a_mirror_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        let url = format!("file://{}/etcd/v3/SHA256SUMS", dir.path().display());
+        let error = Downloader::default().download(&url, &dir.path().join("copy")).await.unwrap_err();
+
+        let cause = format!("the directory `{}` has no `etcd`", dir.path().display());
+        assert_eq!(error.to_string(), format!("`SHA256SUMS` was not found on this machine: {cause}"));
+        assert!(error.hint().unwrap().contains("`file://`"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Errors from resolving, downloading and bundling artifacts, with hints for the operator.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::ACCEPT_EXPIRED_LISTS;
@@ -19,14 +19,19 @@ pub enum ArtifactError {
     InvalidChannel,
     #[error("failed to download `{name}` from {host}: {detail}")]
     Download { name: String, host: String, detail: String },
-    #[error("`{name}` was not found on {host}")]
-    NotOnServer { name: String, host: String },
+    #[error("`{name}` was not found on {host}{}", missing_part(missing.as_deref()))]
+    NotOnServer {
+        name: String,
+        host: String,
+        /// For a `file://` URL, the shortest part of its path that does not exist.
+        missing: Option<PathBuf>,
+    },
     #[error("`{name}` does not contain {expected}")]
     UnexpectedContent { name: String, expected: String },
     #[error("no Debian mirror is set, and this machine has no apt package lists of Debian")]
     NoMirror,
-    #[error("the Debian mirror on {host} has no suite `{suite}`")]
-    NoSuite { suite: String, host: String },
+    #[error("the Debian mirror on {host} has no suite `{suite}`{}", missing_part(missing.as_deref()))]
+    NoSuite { suite: String, host: String, missing: Option<PathBuf> },
     #[error("package `{package}` was not found in the Debian mirror")]
     NotInMirror { package: String },
     #[error("`{name}` was rejected: {why}")]
@@ -86,6 +91,13 @@ pub enum ArtifactError {
     },
 }
 
+fn missing_part(path: Option<&Path>) -> String {
+    let parts = path.and_then(|path| path.parent().zip(path.file_name()));
+    parts.map_or_default(|(parent, name)| {
+        format!(": the directory `{}` has no `{}`", parent.display(), name.display())
+    })
+}
+
 impl ArtifactError {
     /// Suggests how the operator can fix the error.
     pub fn hint(&self) -> Option<String> {
@@ -116,6 +128,10 @@ impl ArtifactError {
             }
             Self::MissingPath { .. } => {
                 "compare the archive's layout with the source's `strip`, and map other paths with `files`"
+            }
+            Self::NotOnServer { missing: Some(_), .. } => {
+                "correct the `file://` URL in `stack.debianMirror`, `stack.channel`, `stack.mirrors` or `stack.sources`, \
+                 or copy the missing files there"
             }
             Self::Download { .. } | Self::NotOnServer { .. } => {
                 "check the URL, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in `stack.debianMirror`, \

@@ -43,6 +43,7 @@ mod tests;
 
 pub use bundle::{bundle, bundle_all, cached_bundle, host_glibc};
 pub use cache::{Cache, digest_of};
+pub use download::download;
 pub use error::ArtifactError;
 pub use layer::{CondaLayer, Layer};
 pub use mirror::{ListFreshness, Mirror};

@@ -264,12 +264,16 @@ impl Mirror {
         let base = format!("{}/dists/{suite}", self.archive(suite.ends_with("-security")).await?);
         let staging = cache.staging()?;
         let path = staging.path().join("InRelease");
-        self.downloader.download(&format!("{base}/InRelease"), &path).await.map_err(|error| match error {
-            ArtifactError::NotOnServer { host, .. } => {
-                ArtifactError::NoSuite { suite: suite.to_owned(), host }
-            }
-            error => error,
-        })?;
+        let url = format!("{base}/InRelease");
+        self.downloader
+            .download_within(&url, None, &path, castrum_input::limits::CONFIGURATION)
+            .await
+            .map_err(|error| match error {
+                ArtifactError::NotOnServer { host, missing, .. } => {
+                    ArtifactError::NoSuite { suite: suite.to_owned(), host, missing }
+                }
+                error => error,
+            })?;
         let signed = fs::read(&path).map_err(ArtifactError::file("read", &path))?;
         let release = signature::verify(suite, &String::from_utf8_lossy(&signed), &self.keys)?;
         if signature::has_expired(&release) && !self.accepts_expired {

@@ -245,7 +245,7 @@ impl UpstreamClient {
     async fn read(&self, cache: &Cache, url: &str) -> Result<String> {
         let staging = cache.staging()?;
         let path = staging.path().join("download");
-        self.downloader.download(url, &path).await?;
+        self.downloader.download_within(url, None, &path, castrum_input::limits::CONFIGURATION).await?;
         let bytes = std::fs::read(&path).map_err(ArtifactError::file("read", &path))?;
         Ok(String::from_utf8_lossy_owned(bytes))
     }

@@ -33,7 +33,7 @@ pub(super) fn apply(global: &mut Global, matches: &ArgMatches) -> Result<(), Err
 
 fn read() -> Result<Preferences, Error> {
     let Some(path) = config_path() else { return Ok(Preferences::default()) };
-    let text = match std::fs::read_to_string(&path) {
+    let text = match castrum_input::limits::CONFIGURATION.read_text(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Preferences::default()),
         Err(error) => {

@@ -58,6 +58,9 @@ pub(crate) fn expand(
     let mut first = BTreeSet::new();
     let mut problems = Vec::new();
     for (location, names) in releases {
+        if matches!(location, Location::Manifests(_)) {
+            continue;
+        }
         // Validation reports a chart that cannot be read.
         let Ok(Some(package)) = location.read() else { continue };
         let Some(add_on) = &package.package.add_on else { continue };

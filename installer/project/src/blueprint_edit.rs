@@ -4,7 +4,7 @@ use castrum_config::document::{Document, read};
 
 use crate::context::Context;
 use crate::error::Error;
-use crate::files::read_blueprint;
+use crate::files::read_blueprint_text;
 
 /// The text of a blueprint before and after an edit.
 pub struct BlueprintEdit {
@@ -21,7 +21,7 @@ impl BlueprintEdit {
         edit: impl FnOnce(&Document) -> Result<String, Error>,
     ) -> Result<Self, Error> {
         let path = context.project.blueprint_path();
-        let before = String::from_utf8_lossy_owned(read_blueprint(path)?);
+        let before = read_blueprint_text(path)?;
         let after = edit(&read(&path.display().to_string(), before.as_bytes()))?;
         let hint = "the blueprint was not changed; the line numbers refer to an edited copy";
         let edited = Context::from_bytes(path, after.as_bytes(), &context.inputs)

@@ -10,6 +10,7 @@ use castrum_config::document::{Code, Document, Findings, Problem, VariableInputs
 use castrum_config::render::parse_templates;
 use castrum_config::stack::{Stack, StackError, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
+use castrum_input::{YamlBudget, in_file, limits};
 use castrum_model::names::{ClusterId, NodeName, ReleaseName};
 use castrum_planner::desired::{Desired, renderer, resolve};
 use castrum_planner::record::{ClusterRecord, Pins};
@@ -27,7 +28,7 @@ use crate::applied_inputs::Applied;
 use crate::checkout::Checkout;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::read_blueprint;
-use crate::host_files::{file_inside, read_host_files};
+use crate::host_files::{read_host_files, text_inside};
 use crate::platform::PlatformSpec;
 use crate::problems::{invalid_reference, refuse_problems};
 use crate::site_networks::{check_node_ranges, complete_node_ranges};
@@ -415,8 +416,7 @@ fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) ->
     let name = &blueprint.stack.name;
     let (read, hint) = if name.contains('/') {
         let root = project.dir().join(name);
-        let mut files = StackFiles::new();
-        let read = read_files_recursively(&root, &root, &mut files).map(|()| files);
+        let read = read_stack_directory(&root);
         (read.map_err(|error| format!("cannot read the directory `{}`: {error}", root.display())), None)
     } else {
         let known = stacks::NAMES.join("`, `");
@@ -450,24 +450,27 @@ fn custom_check_scripts(document: &Document, blueprint: &Blueprint, dir: &Path) 
     refuse_problems(document, &problems).map(|()| files)
 }
 
-/// The size limit of a check script in bytes. Scripts are part of the planner's input.
-const SCRIPT_LIMIT: u64 = 256 * 1024;
-
 fn read_script(dir: &Path, run: &str) -> Result<String, String> {
-    let subject = format!("the script `{run}`");
-    let path = file_inside(dir, run, &subject, SCRIPT_LIMIT)?;
-    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {subject}: {error}"))?;
-    if text.starts_with("#!") { Ok(text) } else { Err(format!("`{run}` does not begin with `#!`")) }
+    let text = text_inside(dir, run, &format!("the script `{run}`"), limits::SCRIPT)?;
+    let first_line = text.split('\n').next().unwrap_or_default();
+    if !first_line.starts_with("#!") {
+        return Err(format!("`{run}` does not begin with `#!`"));
+    }
+    if first_line.ends_with('\r') {
+        return Err(format!("`{run}` has Windows line endings (CRLF), with which Linux cannot start it"));
+    }
+    Ok(text)
 }
 
-fn read_files_recursively(root: &Path, dir: &Path, files: &mut StackFiles) -> std::io::Result<()> {
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            read_files_recursively(root, &path, files)?;
-        } else if let Ok(relative) = path.strip_prefix(root) {
-            files.insert(relative.to_string_lossy().into_owned(), std::fs::read_to_string(&path)?);
+fn read_stack_directory(root: &Path) -> std::io::Result<StackFiles> {
+    let mut budget = YamlBudget::new(limits::STACK);
+    let mut files = StackFiles::new();
+    for (name, bytes) in limits::STACK.read_directory(root, |_, _| true)? {
+        let text = limits::STACK.decode_owned(bytes).map_err(|error| in_file(&name, &error))?;
+        if Path::new(&name).extension().is_some_and(|extension| extension == "yaml") {
+            budget.add_unchecked(&text).map_err(|error| in_file(&name, &error))?;
         }
+        files.insert(name, text);
     }
-    Ok(())
+    Ok(files)
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use castrum_common::atomic;
+use castrum_input::limits::BLUEPRINT;
 use castrum_state::store::is_stream;
 
 use crate::error::{Error, ErrorClass};
@@ -19,6 +20,13 @@ pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, Error> {
         } else {
             error
         }
+    })
+}
+
+/// The decoded text of a blueprint, for an edit.
+pub fn read_blueprint_text(path: &Path) -> Result<String, Error> {
+    BLUEPRINT.read_text(path).map_err(|error| {
+        Error::new(ErrorClass::InvalidBlueprint, format!("cannot read `{}`: {error}", path.display()))
     })
 }
 

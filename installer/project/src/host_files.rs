@@ -1,10 +1,12 @@
 //! Reads the files that a blueprint's `host` sections name.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Document;
 use castrum_config::host::HostConfig;
+use castrum_input::Limit;
+use castrum_input::limits::HOST_FILES;
 use castrum_model::trust::Validity;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -12,8 +14,6 @@ use rustls_pki_types::pem::PemObject as _;
 use crate::error::Error;
 use crate::problems::invalid_reference;
 
-/// The size limit of a group's files and certificates in bytes. They are part of each node's manifest.
-const SIZE_LIMIT: usize = 128 * 1024;
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
 
@@ -43,7 +43,10 @@ pub(crate) fn read_host_files(
 /// Replaces the paths in `entries` with the certificates in those files.
 fn read_certificates(entries: &mut Vec<String>, dir: &Path) -> Result<(), String> {
     for path in std::mem::take(entries) {
-        let found = certificates(&read_text(dir, &path)?);
+        let found = certificates(
+            &read_text(dir, &path)
+                .map_err(|cause| format!("{cause}; certificates must have the PEM format"))?,
+        );
         if found.is_empty() {
             return Err(format!("`{path}` contains no PEM certificate"));
         }
@@ -63,32 +66,27 @@ fn read_files(host: &mut HostConfig, dir: &Path) -> Result<(), String> {
     }
     read_certificates(&mut host.ca_certificates, dir)?;
     let contents = host.files.iter().filter_map(|file| file.content.as_ref()).chain(&host.ca_certificates);
-    if contents.map(String::len).sum::<usize>() > SIZE_LIMIT {
-        return Err(format!("the files and certificates exceed {} KiB in total", SIZE_LIMIT >> 10));
+    if contents.map(String::len).sum::<usize>() as u64 > HOST_FILES.bytes {
+        return Err(format!("the files and certificates exceed {HOST_FILES} in total"));
     }
     Ok(())
 }
 
-/// Resolves the file `name`, which must be inside `dir` and have at most `limit` bytes. Errors call the file `subject`.
-pub(crate) fn file_inside(dir: &Path, name: &str, subject: &str, limit: u64) -> Result<PathBuf, String> {
+/// Reads the text file `name`, which must be inside `dir`. Errors call the file `subject`.
+pub(crate) fn text_inside(dir: &Path, name: &str, subject: &str, limit: Limit) -> Result<String, String> {
     let read_error = |error: std::io::Error| format!("cannot read {subject}: {error}");
     let path = dir.join(name).canonicalize().map_err(read_error)?;
     if !path.starts_with(dir.canonicalize().map_err(read_error)?) {
         return Err(format!("{subject} is outside the blueprint's directory"));
     }
-
-    let metadata = path.metadata().map_err(read_error)?;
-    if !metadata.is_file() || metadata.len() > limit {
-        return Err(format!("`{name}` must be a regular file of at most {} KiB", limit >> 10));
+    if !path.is_file() {
+        return Err(format!("`{name}` must be a regular file"));
     }
-    Ok(path)
+    limit.read_text(&path).map_err(read_error)
 }
 
 fn read_text(dir: &Path, name: &str) -> Result<String, String> {
-    let path = file_inside(dir, name, &format!("`{name}`"), SIZE_LIMIT as u64)?;
-    let bytes = std::fs::read(path).map_err(|error| format!("cannot read `{name}`: {error}"))?;
-    let text = String::from_utf8(bytes);
-    text.map_err(|_| format!("`{name}` is not a text file; certificates must have the PEM format"))
+    text_inside(dir, name, &format!("`{name}`"), HOST_FILES)
 }
 
 fn is_certificate(pem: &str) -> bool {

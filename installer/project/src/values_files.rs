@@ -1,11 +1,15 @@
 //! Reads the `valuesFiles` of releases, and decrypts those that SOPS has encrypted.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Document, Problem};
 use castrum_config::software::{Release, ReleaseSource};
 use castrum_config::value_path::merge;
+use castrum_input::YamlBudget;
+use castrum_input::limits::VALUES;
 use castrum_model::diagnostic::quote;
 use castrum_software::chart::{Chart, documents, parse_document};
 use castrum_software::manifests;
@@ -18,6 +22,8 @@ use crate::problems::refuse_problems;
 const FILE_HINT: &str = "name a YAML file with a map; a relative path starts at the blueprint's directory";
 const CIPHERTEXT_HINT: &str =
     "name the whole encrypted file, with its key `sops`, in the release's `valuesFiles`";
+/// A longer path gets no origin, because each key would repeat it.
+const MAX_PATH_BYTES: usize = 256;
 
 /// Merges the files of each release into its `values`. Relative paths start at `dir`.
 pub(crate) fn merge_values_files(
@@ -25,21 +31,23 @@ pub(crate) fn merge_values_files(
     blueprint: &mut Blueprint,
     dir: &Path,
 ) -> Result<(), Error> {
+    let texts = read_all(document, blueprint, dir)?;
+
     let mut problems = Vec::new();
     for (name, release) in &mut blueprint.software {
         let mut merged = Map::new();
+        let mut decryptable = BTreeSet::new();
         for file in &release.values_files {
-            match read(&dir.join(file)) {
+            match parse(&texts[file]) {
                 Ok(ValuesFile { values, encrypted_text }) => {
+                    if encrypted_text.is_some() {
+                        decryptable.extend(values.values().flat_map(sops::ciphertexts));
+                    }
                     release.encrypted_files.extend(encrypted_text.map(|text| (file.clone(), text)));
                     release.value_origins.extend(paths(&values).into_iter().map(|path| (path, file.clone())));
                     merge(&mut merged, values);
                 }
-                Err(cause) => {
-                    let message = format!("cannot use the values file `{file}`: {cause}");
-                    let keys = ["software", name.as_str(), "valuesFiles"];
-                    problems.push(Problem::new(&keys, Code::UnknownReference, message, FILE_HINT));
-                }
+                Err(cause) => problems.push(unusable(name.as_str(), file, &cause, FILE_HINT)),
             }
         }
 
@@ -49,10 +57,8 @@ pub(crate) fn merge_values_files(
         merge(&mut merged, std::mem::take(&mut release.values));
         release.values = merged;
 
-        let is_decryptable =
-            |ciphertext: &String| release.encrypted_files.values().any(|text| text.contains(ciphertext));
         for (key, value) in &release.values {
-            if !sops::ciphertexts(value).iter().all(is_decryptable) {
+            if !sops::ciphertexts(value).iter().all(|ciphertext| decryptable.contains(ciphertext)) {
                 let message =
                     format!("the value {} has SOPS ciphertext that cannot be decrypted", quote(key));
                 let keys = ["software", name.as_str()];
@@ -64,6 +70,41 @@ pub(crate) fn merge_values_files(
     refuse_problems(document, &problems)
 }
 
+/// The text of each values file. All are measured before any is parsed, and a file counts once for each use.
+fn read_all(
+    document: &Document,
+    blueprint: &Blueprint,
+    dir: &Path,
+) -> Result<BTreeMap<String, String>, Error> {
+    let mut budget = YamlBudget::new(VALUES);
+    let mut texts = BTreeMap::new();
+    let mut problems = Vec::new();
+
+    let releases = blueprint.software.iter();
+    for (name, file) in
+        releases.flat_map(|(name, release)| release.values_files.iter().map(move |file| (name, file)))
+    {
+        match read_text(&dir.join(file), &mut budget) {
+            Ok(text) => {
+                texts.insert(file.clone(), text);
+            }
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                let hint =
+                    "all values files share this limit; remove the values that equal the chart's defaults";
+                problems.push(unusable(name.as_str(), file, &error.to_string(), hint));
+                break;
+            }
+            Err(error) => problems.push(unusable(name.as_str(), file, &error.to_string(), FILE_HINT)),
+        }
+    }
+    refuse_problems(document, &problems).map(|()| texts)
+}
+
+fn unusable(release: &str, file: &str, cause: &str, hint: &str) -> Problem {
+    let message = format!("cannot use the values file `{file}`: {cause}");
+    Problem::new(&["software", release, "valuesFiles"], Code::UnknownReference, message, hint)
+}
+
 pub struct ValuesFile {
     pub values: Map<String, Value>,
     /// The file's text, if it is encrypted. `values` then has ciphertexts.
@@ -71,12 +112,19 @@ pub struct ValuesFile {
 }
 
 pub fn read(path: &Path) -> Result<ValuesFile, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    parse(&read_text(path, &mut YamlBudget::new(VALUES)).map_err(|error| error.to_string())?)
+}
 
+fn read_text(path: &Path, budget: &mut YamlBudget) -> io::Result<String> {
+    let text = VALUES.read_text(path)?;
+    budget.add(&text).map(|()| text)
+}
+
+fn parse(text: &str) -> Result<ValuesFile, String> {
     // As in Helm, a later document overrides an earlier one.
     let mut values = Map::new();
     let mut is_encrypted = false;
-    for document in documents(&text) {
+    for document in documents(text) {
         let mut document = Value::Object(parse_document::<Option<_>>(document)?.unwrap_or_default());
         if sops::is_encrypted(&document) {
             is_encrypted = true;
@@ -84,7 +132,7 @@ pub fn read(path: &Path) -> Result<ValuesFile, String> {
         }
         merge(&mut values, document.as_object_mut().map_or_default(std::mem::take));
     }
-    Ok(ValuesFile { values, encrypted_text: is_encrypted.then_some(text) })
+    Ok(ValuesFile { values, encrypted_text: is_encrypted.then(|| text.to_owned()) })
 }
 
 /// Replaces the ciphertexts in the release's values, and adds the objects of encrypted manifests. Returns the secrets.
@@ -124,9 +172,12 @@ pub fn leftover_ciphertext(subject: &str) -> Error {
 /// The dotted path of every key, at any depth.
 fn paths(values: &Map<String, Value>) -> Vec<String> {
     let mut all = Vec::new();
-    for (key, value) in values {
-        all.push(key.clone());
-        all.extend(value.as_object().into_iter().flat_map(paths).map(|inner| format!("{key}.{inner}")));
+    let mut maps = vec![(String::new(), values)];
+    while let Some((prefix, map)) = maps.pop() {
+        for (key, value) in map.iter().filter(|(key, _)| prefix.len() + key.len() <= MAX_PATH_BYTES) {
+            maps.extend(value.as_object().map(|inner| (format!("{prefix}{key}."), inner)));
+            all.push(format!("{prefix}{key}"));
+        }
     }
     all
 }

@@ -8,6 +8,7 @@ use castrum_artifacts::Cache;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::hints;
 use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
+use castrum_input::limits;
 use castrum_model::diagnostic::did_you_mean;
 use castrum_model::names::{Digest, ReleaseName};
 use castrum_planner::record::LockedChart;
@@ -265,7 +266,7 @@ async fn download(url: &str, pinned: Option<&LockedChart>, cache: &Cache) -> Res
         return Ok(cached.digest);
     }
 
-    let found = cache.import_url(url).await.map_err(|error| with_cause(&error))?.digest;
+    let found = cache.import_url(url, limits::MANIFESTS).await.map_err(|error| with_cause(&error))?.digest;
     match expected {
         Some(expected) if *expected != found => {
             let text = format!("{url} has the digest {found}, but the lock file pins {expected}");

@@ -40,7 +40,9 @@ impl SecretRef {
                 (value, format!("export `{name}` before you run Castrum"))
             }
             Self::File(path) => {
-                let text = std::fs::read_to_string(base_dir.join(path)).map_err(|error| error.to_string());
+                let text = castrum_input::limits::SECRET
+                    .read_text(&base_dir.join(path))
+                    .map_err(|error| error.to_string());
                 let hint = "create the file; a relative path starts at the blueprint's directory";
                 (text.map(|text| secret_in_file(&text).to_owned()), hint.to_owned())
             }

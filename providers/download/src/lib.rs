@@ -9,6 +9,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use castrum_input::Limit;
 use reqwest::StatusCode;
 use reqwest::header::RANGE;
 use tokio::sync::OnceCell;
@@ -24,6 +25,8 @@ pub enum Error {
     Request { cause: String, is_transient: bool },
     #[error("the server answered {0}")]
     Status(StatusCode),
+    #[error("it is larger than the limit of {0}")]
+    TooLarge(Limit),
     #[error(transparent)]
     Write(#[from] io::Error),
 }
@@ -35,7 +38,7 @@ impl Error {
             Self::Request { is_transient, .. } => *is_transient,
             Self::Status(StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT) => true,
             Self::Status(status) => status.is_server_error(),
-            Self::Write(_) => false,
+            Self::TooLarge(_) | Self::Write(_) => false,
         }
     }
 }
@@ -63,6 +66,7 @@ impl Client {
         login: Option<(String, String)>,
         to: &Path,
         offset: u64,
+        limit: Limit,
         mut progress: impl FnMut(u64, Option<u64>),
     ) -> Result<(), Error> {
         let mut request = self.0.get_or_try_init(|| async { build_client() }).await?.get(url);
@@ -82,13 +86,20 @@ impl Client {
             StatusCode::RANGE_NOT_SATISFIABLE if offset > 0 => return Ok(()),
             status => return Err(Error::Status(status)),
         };
-        let total = response.content_length().map(|rest| length + rest);
+        let total = response.content_length().map(|rest| length.saturating_add(rest));
+        if total.is_some_and(|total| total > limit.bytes) {
+            return Err(Error::TooLarge(limit));
+        }
 
         let mut file = OpenOptions::new().create(true).append(true).open(to)?;
         file.set_len(length)?;
         while let Some(chunk) = response.chunk().await? {
-            file.write_all(&chunk)?;
             length += chunk.len() as u64;
+            if length > limit.bytes {
+                file.set_len(0)?;
+                return Err(Error::TooLarge(limit));
+            }
+            file.write_all(&chunk)?;
             progress(length, total);
         }
         Ok(())

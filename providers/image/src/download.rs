@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use castrum_download::{Client, Error};
+use castrum_input::limits::IMAGE;
 use castrum_model::resource::ImageSource;
 use castrum_provider::{Failure, FailureClass};
 
@@ -44,15 +45,19 @@ async fn append_rest(source: &ImageSource, partial: &Path, report: Reporter<'_>)
     };
 
     let offset = fs::metadata(partial).map_or(0, |file| file.len());
-    Client::default().download(&source.location, None, partial, offset, progress).await.map_err(|error| {
-        let class = if error.is_transient() { FailureClass::Transient } else { FailureClass::Invalid };
-        let message = format!("failed to download the image `{}`: {error}", display_name(source));
-        match error {
-            Error::Write(error) => file_error("write", partial)(error),
-            Error::Status(_) => Failure::new(class, message).with_hint("check the image's URL"),
-            Error::Request { .. } => Failure::new(class, message),
-        }
-    })
+    Client::default().download(&source.location, None, partial, offset, IMAGE, progress).await.map_err(
+        |error| {
+            let class = if error.is_transient() { FailureClass::Transient } else { FailureClass::Invalid };
+            let message = format!("failed to download the image `{}`: {error}", display_name(source));
+            match error {
+                Error::Write(error) => file_error("write", partial)(error),
+                Error::Status(_) | Error::TooLarge(_) => {
+                    Failure::new(class, message).with_hint("check the image's URL")
+                }
+                Error::Request { .. } => Failure::new(class, message),
+            }
+        },
+    )
 }
 
 /// The file name alone, because the rest of a URL may contain credentials.

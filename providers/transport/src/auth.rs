@@ -383,7 +383,7 @@ fn read_file(path: &Path) -> Result<FileKey, String> {
 
 /// Reads a key in the OpenSSH, PKCS#1, PKCS#8 or SEC1 format. Fails if other users have access to the file.
 fn read_private(path: &Path) -> Result<PrivateKey, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let text = castrum_input::limits::KEY.read_text(path).map_err(|error| error.to_string())?;
     let mode = std::fs::metadata(path).map_err(|error| error.to_string())?.permissions().mode();
     if mode & 0o077 != 0 {
         return Err(format!("others may read it (mode {:o})", mode & 0o777));

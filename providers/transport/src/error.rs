@@ -229,7 +229,7 @@ fn unreachable_hint(source: &io::Error) -> Option<String> {
 
 /// Reads a text file. As in OpenSSH, a missing file or a directory counts as empty, and invalid UTF-8 is no error.
 pub(crate) fn read_if_exists(path: &Path) -> Result<String, SshError> {
-    match std::fs::read(path) {
+    match castrum_input::limits::CONFIGURATION.read(path) {
         Ok(bytes) => Ok(String::from_utf8_lossy_owned(bytes)),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {
             Ok(String::new())

@@ -48,7 +48,7 @@ pub(crate) struct Excerpt {
 
 impl Source {
     pub(crate) fn new(file: &str, text: &str) -> Self {
-        let text = text.trim_prefix('\u{feff}').to_owned();
+        let text = text.to_owned();
         let bytes = text.as_bytes();
         let ends_line =
             |at: usize| bytes[at] == b'\n' || (bytes[at] == b'\r' && bytes.get(at + 1) != Some(&b'\n'));

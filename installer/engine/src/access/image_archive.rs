@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Seek as _, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use castrum_artifacts::digest_of;
+use castrum_input::limits::{ARCHIVE_HEADERS, IMAGE};
 use castrum_model::names::Digest;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use flate2::Compression;
@@ -146,7 +147,9 @@ pub(crate) async fn read_image(path: &Path) -> Result<ImageParts, Error> {
 fn read_parts(path: &Path) -> io::Result<ImageParts> {
     let unknown =
         || io::Error::other("it is neither the uncompressed output of `docker save` nor an OCI archive");
-    let archive = Archive::index(File::open(path)?).map_err(|_| unknown())?;
+    IMAGE.check(path.metadata()?.len())?;
+    let archive = Archive::index(File::open(path)?)
+        .map_err(|error| if error.kind() == io::ErrorKind::FileTooLarge { error } else { unknown() })?;
 
     // Docker also writes an index, which may name platforms whose layers it does not have.
     if let Ok(saved) = archive.section(Path::new("manifest.json")) {
@@ -163,11 +166,33 @@ fn only<T>(mut images: Vec<T>) -> io::Result<T> {
     }
 }
 
+/// Limits the bytes that are read and not skipped, because the `tar` crate reads a long name of any size into memory.
+struct Headers<'a> {
+    file: &'a File,
+    size: u64,
+}
+
+impl Read for Headers<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.size > ARCHIVE_HEADERS.bytes {
+            let message = format!("its list of files is larger than the limit of {ARCHIVE_HEADERS}");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        }
+        self.file.read(buffer).inspect(|length| self.size += *length as u64)
+    }
+}
+
+impl Seek for Headers<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.file.seek(position)
+    }
+}
+
 impl Archive {
     fn index(file: File) -> io::Result<Self> {
         let mut ranges = BTreeMap::new();
         let mut links = BTreeMap::new();
-        for entry in tar::Archive::new(&file).entries_with_seek()? {
+        for entry in tar::Archive::new(Headers { file: &file, size: 0 }).entries_with_seek()? {
             let entry = entry?;
             let path = normalize(&entry.path()?);
             if let Some(target) = entry.link_name()? {

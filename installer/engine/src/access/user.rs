@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use castrum_input::limits::CONFIGURATION;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_software::kubernetes::connection;
 use castrum_software::kubernetes::ext::ClientExt as _;
 use castrum_software::kubernetes::scope::Scope;
+use castrum_state::store::is_stream;
 use castrum_state::text::clean;
 use itertools::Itertools as _;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
@@ -32,6 +34,33 @@ impl KubeconfigChoice {
         std::env::var_os("KUBECONFIG").is_some_and(|paths| !paths.is_empty())
             || std::env::home_dir().is_some_and(|home| home.join(".kube/config").is_file())
     }
+
+    fn paths(&self) -> Vec<PathBuf> {
+        if let Some(file) = &self.file {
+            return vec![file.clone()];
+        }
+
+        let variable = std::env::var_os("KUBECONFIG").unwrap_or_default();
+        let mut paths: Vec<_> =
+            std::env::split_paths(&variable).filter(|path| !path.as_os_str().is_empty()).collect();
+        if paths.is_empty() {
+            paths.extend(std::env::home_dir().map(|home| home.join(".kube/config")));
+        }
+        paths
+    }
+
+    /// Merges the chosen files.
+    fn read(&self) -> Result<Kubeconfig, KubeconfigError> {
+        self.paths().into_iter().try_fold(Kubeconfig::default(), |merged, path| {
+            let text = CONFIGURATION
+                .read_text(&path)
+                .map_err(|error| KubeconfigError::ReadConfig(error, path.clone()))?;
+            // Only `read_from` resolves relative paths, but it sets no limit, and a pipe cannot be read again.
+            let next =
+                if is_stream(&path) { Kubeconfig::from_yaml(&text) } else { Kubeconfig::read_from(&path) };
+            merged.merge(next?)
+        })
+    }
 }
 
 /// A connection to the API with the rights of a kubeconfig's user.
@@ -51,8 +80,7 @@ pub struct UserAccess {
 impl UserAccess {
     /// Fails if the API cannot be reached, or does not accept the credential.
     pub async fn open(choice: &KubeconfigChoice) -> Result<Self, Error> {
-        let read = choice.file.as_ref().map_or_else(Kubeconfig::read, Kubeconfig::read_from);
-        let kubeconfig = read.map_err(|error| unusable(&error))?;
+        let kubeconfig = choice.read().map_err(|error| unusable(&error))?;
         let context = chosen_context(&kubeconfig, choice)?.clone();
         let namespaces = namespaces_of(&kubeconfig, &context);
         let config = client_config(kubeconfig, &context).await?;

@@ -17,7 +17,7 @@ use castrum_planner::record::{ClusterRecord, ImageKey, LastApply, StateChange, m
 use castrum_project::blueprint_edit::BlueprintEdit;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
-use castrum_project::files::{read_blueprint, write_blueprint};
+use castrum_project::files::{read_blueprint_text, write_blueprint};
 use castrum_project::pin::pin_images;
 use castrum_project::stack_secrets::pin_secrets;
 use castrum_project::variables::overridden_variables;
@@ -150,7 +150,7 @@ impl<'a> ApprovedPlan<'a> {
 
 fn write_edit(project: &Project, edit: &BlueprintEdit) -> Result<(), Error> {
     let path = project.blueprint_path();
-    if read_blueprint(path)? != edit.before.as_bytes() {
+    if read_blueprint_text(path)? != edit.before {
         let text = "the blueprint was modified while this command was running; nothing was changed";
         return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
     }

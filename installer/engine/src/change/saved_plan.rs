@@ -6,6 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use castrum_config::document::Document;
+use castrum_input::limits;
 use castrum_model::names::Digest;
 use castrum_planner::claim_backups::ClaimPlan;
 use castrum_planner::volume_moves::PlannedMove;
@@ -71,7 +72,9 @@ impl SavedPlan {
         {
             return Ok(None);
         }
-        let text = std::fs::read(file).with_class(ErrorClass::Other)?;
+        let text = limits::STATE
+            .read(file)
+            .map_err(|error| Error::usage(format!("cannot read `{}`: {error}", file.display())))?;
         let saved = serde_json::from_slice::<Self>(&text).ok();
         Ok(saved.filter(|saved| saved.kind == KIND && saved.format_version == 1))
     }

@@ -127,8 +127,9 @@ fn read_key(path: &Path) -> Result<PrivateKey, Error> {
     let failed =
         |cause: String| Error::usage(format!("cannot sign with the key `{}`: {cause}", path.display()));
     let hint = "create a key with `ssh-keygen -t ed25519 -f FILE`, and pass the file without `.pub`";
-    let text =
-        Zeroizing::new(fs::read_to_string(path).map_err(|error| failed(error.to_string()).hint(hint))?);
+    let text = Zeroizing::new(
+        castrum_input::limits::KEY.read_text(path).map_err(|error| failed(error.to_string()).hint(hint))?,
+    );
     let passphrase = std::env::var(PASSPHRASE_ENV).ok().map(Zeroizing::new);
     let key = decode_secret_key(&text, passphrase.as_deref().map(String::as_str));
     let key = key.map_err(|error| {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use backon::BlockingRetryable as _;
 use castrum_common::atomic;
+use castrum_input::limits::STATE;
 use castrum_model::names::ClusterId;
 use castrum_provider::poll::retry_delays;
 
@@ -57,7 +58,7 @@ impl Storage {
     pub fn read(&self) -> Result<Vec<u8>, KeyringError> {
         let missing = || KeyringError::Missing { path: self.path().to_owned() };
         match self {
-            Self::File(path) => fs::read(path).map_err(|source| match source.kind() {
+            Self::File(path) => STATE.read(path).map_err(|source| match source.kind() {
                 io::ErrorKind::NotFound => missing(),
                 _ => KeyringError::Read { path: path.clone(), source },
             }),

@@ -1,8 +1,8 @@
 //! The secret that unlocks the keyring and backups: a passphrase, or an age identity file outside the project.
 
 use std::ffi::OsString;
-use std::fs::{DirBuilder, File};
-use std::io::{self, Read as _};
+use std::fs::DirBuilder;
+use std::io;
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 
 use age::secrecy::SecretString;
 use castrum_common::atomic;
+use castrum_input::limits::KEY;
 use castrum_model::names::ClusterId;
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
@@ -32,9 +33,6 @@ const NEW_PASSPHRASE_VARS: [(&str, &str); 2] = [
 /// Maps each passphrase variable to the one that holds the passphrase of stored backup keys.
 const BACKUP_PASSPHRASE_VARS: [(&str, &str); 2] =
     [(PASSPHRASE_ENV, "CASTRUM_BACKUP_PASSPHRASE"), (PASSPHRASE_FILE_ENV, "CASTRUM_BACKUP_PASSPHRASE_FILE")];
-
-/// The size limit for passphrase files and key files, in bytes.
-const MAX_SECRET_FILE: usize = 64 * 1024;
 
 /// Reads an environment variable.
 pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
@@ -95,7 +93,7 @@ impl Unlock {
             return Passphrase::new(passphrase.into_vec()).map(Self::Passphrase);
         }
         if let Some(path) = env(PASSPHRASE_FILE_ENV).map(PathBuf::from) {
-            return Passphrase::new(read_private(&path)?.to_vec()).map(Self::Passphrase);
+            return Passphrase::new(read_private_bytes(&path)?.to_vec()).map(Self::Passphrase);
         }
         let config = config_dir(env).ok_or(KeyringError::NoConfigDir)?;
         Ok(Self::KeyFile(config.join("keys").join(cluster.as_str())))
@@ -224,19 +222,22 @@ fn write_key_file(
     written.map_err(|source| KeyringError::Write { path: path.to_owned(), source })
 }
 
-/// Reads the first [`MAX_SECRET_FILE`] bytes of a secret file. Fails if group or others have any access.
+/// Reads and decodes a file with private keys. Fails if group or others have any access.
 pub(super) fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
+    let bytes = read_private_bytes(path)?;
+    let text = KEY.decode(&bytes).map_err(|source| KeyringError::Read { path: path.to_owned(), source })?;
+    Ok(Zeroizing::new(text.into_owned().into_bytes()))
+}
+
+/// Does not decode the file, because a byte order mark may be part of an existing passphrase.
+fn read_private_bytes(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
     let failed = |source| KeyringError::Read { path: path.to_owned(), source };
-    let file = File::open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
+    let metadata = path.metadata().map_err(failed)?;
     let mode = metadata.permissions().mode() & 0o777;
     // systemd shares a credential through an ACL, whose mask appears as the group's permissions.
     let is_credential = mode == 0o440 && metadata.uid() == 0 && metadata.gid() == 0;
     if mode & 0o077 != 0 && !is_credential {
         return Err(KeyringError::Exposed { path: path.to_path_buf(), mode });
     }
-    // Preallocate, because reallocating would leave copies of the secret in memory.
-    let mut text = Zeroizing::new(Vec::with_capacity(MAX_SECRET_FILE + 64));
-    file.take(MAX_SECRET_FILE as u64).read_to_end(&mut text).map_err(failed)?;
-    Ok(text)
+    KEY.read(path).map(Zeroizing::new).map_err(failed)
 }

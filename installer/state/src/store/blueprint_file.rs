@@ -1,10 +1,9 @@
 //! Reads a blueprint from a file or from standard input.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use castrum_config::document::BYTES_LIMIT;
+use castrum_input::limits::BLUEPRINT;
 
 /// A blueprint that could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -25,13 +24,10 @@ pub fn is_stream(path: &Path) -> bool {
 /// Reads the file at `path`, or standard input for `-`. Stops one byte past the size limit, so that the
 /// caller can detect an oversized file.
 pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, ReadBlueprintError> {
-    let read =
-        if path == Path::new("-") { limited(io::stdin().lock()) } else { File::open(path).and_then(limited) };
+    let read = if path == Path::new("-") {
+        BLUEPRINT.read_start(io::stdin().lock())
+    } else {
+        castrum_input::open(path).and_then(|file| BLUEPRINT.read_start(file))
+    };
     read.map_err(|source| ReadBlueprintError { path: path.to_owned(), source })
-}
-
-fn limited(from: impl Read) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    from.take(BYTES_LIMIT as u64 + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use castrum_backup::bucket::{BucketBuilder, BucketError, BucketErrorKind, Limits, Location};
 use castrum_backup::storage::{self, Storage};
 use castrum_config::blueprint::{ObjectStoreKind, StateBackendConfig};
+use castrum_input::limits;
 use castrum_provider::Failure;
 use futures_util::TryStreamExt as _;
 use object_store::path::Path;
@@ -128,6 +129,12 @@ impl StateBackend for Bucket {
         let Some(got) = self.if_present(name, self.store.get(&self.path(name)).await)? else {
             return Ok(None);
         };
+        limits::STATE.check(got.meta.size).map_err(|error| BackendError::Corrupt {
+            backend: self.name(),
+            name: name.to_owned(),
+            cause: error.to_string(),
+        })?;
+
         let version = ObjectVersion { e_tag: got.meta.e_tag.clone(), version: got.meta.version.clone() };
         let bytes = got.bytes().await.map_err(|error| self.failed(name, &error))?;
         Ok(Some(StoredObject { bytes, version }))
@@ -170,7 +177,7 @@ impl StateBackend for Bucket {
 fn extra_authorities(store: ObjectStoreKind) -> std::io::Result<Vec<Certificate>> {
     match std::env::var_os("AWS_CA_BUNDLE") {
         Some(path) if store == ObjectStoreKind::S3 && !path.is_empty() => {
-            Ok(Certificate::from_pem_bundle(&std::fs::read(path)?)?)
+            Ok(Certificate::from_pem_bundle(&limits::CONFIGURATION.read(path.as_ref())?)?)
         }
         _ => Ok(Vec::new()),
     }

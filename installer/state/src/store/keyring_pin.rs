@@ -2,10 +2,11 @@
 //!
 //! The state has no copy of it, because the pin protects against those who can write the state.
 
+use std::io;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use castrum_common::atomic;
+use castrum_input::limits::STATE;
 
 use super::{Project, lock_file};
 use crate::keyring::KeyringError;
@@ -24,7 +25,7 @@ impl Project {
 impl KeyringPin {
     /// `None` if there is no such entry, or no lock file.
     pub fn read(&self) -> Result<Option<String>, KeyringError> {
-        match fs::read_to_string(&self.path) {
+        match STATE.read_text(&self.path) {
             Ok(text) => Ok(lock_file::keyring_key(&text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(KeyringError::Read { path: self.path.clone(), source }),
@@ -38,7 +39,7 @@ impl KeyringPin {
         }
 
         let rewrite = || {
-            let pins = lock_file::from_text(&fs::read_to_string(&self.path)?).map_err(io::Error::other)?;
+            let pins = lock_file::from_text(&STATE.read_text(&self.path)?).map_err(io::Error::other)?;
             atomic::write(&self.path, lock_file::to_text(&pins, key).as_bytes(), 0o644)
         };
         rewrite().map_err(|source| KeyringError::Write { path: self.path.clone(), source })

@@ -227,7 +227,9 @@ impl Project {
         }
         let path = self.keyring_path();
         if path.exists() && remote.pinned(StateFile::Keyring)?.is_none() {
-            let encrypted = fs::read(&path).map_err(|source| ProjectError::Read { path, source })?;
+            let encrypted = castrum_input::limits::STATE
+                .read(&path)
+                .map_err(|source| ProjectError::Read { path, source })?;
             remote.pin(StateFile::Keyring, &encrypted)?;
         }
         Ok(())

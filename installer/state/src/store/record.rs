@@ -5,6 +5,7 @@ use std::sync::PoisonError;
 use std::{fs, io};
 
 use castrum_common::atomic;
+use castrum_input::limits::STATE;
 use castrum_planner::record::{ClusterRecord, Pins};
 
 use super::{Project, ProjectError, RemoteState, StateFile, lock_file};
@@ -63,7 +64,8 @@ impl Project {
         let path = self.lock_path();
         let current = read_if_present(&path)?;
         let text = lock_file::to_text(pins, current.as_deref().and_then(lock_file::keyring_key));
-        if current.as_ref() == Some(&text) {
+        // Git may have changed the line endings.
+        if current.is_some_and(|current| current.lines().eq(text.lines())) {
             return Ok(());
         }
         write(path, &text, 0o644)
@@ -102,7 +104,7 @@ impl Project {
         let (locks, others): (Vec<_>, Vec<_>) =
             paths.into_iter().partition(|path| path.to_string_lossy().ends_with("castrum.lock"));
         locks.into_iter().find(|path| {
-            let pins = fs::read_to_string(path).ok().and_then(|text| lock_file::from_text(&text).ok());
+            let pins = STATE.read_text(path).ok().and_then(|text| lock_file::from_text(&text).ok());
             pins.is_some_and(|pins| Some(pins.cluster_name) == self.name)
                 && others.iter().all(|other| Self::for_blueprint(other).lock_path() != *path)
         })
@@ -151,7 +153,9 @@ impl Project {
         remote: &RemoteState,
     ) -> Result<Option<ClusterRecord>, ProjectError> {
         let Some(bytes) = remote.pinned(StateFile::State)? else { return Ok(None) };
-        self.parse_state(&String::from_utf8_lossy(&bytes), self.state_path()).map(Some)
+        let text =
+            STATE.decode(&bytes).map_err(|source| ProjectError::Read { path: self.state_path(), source })?;
+        self.parse_state(&text, self.state_path()).map(Some)
     }
 
     fn parse_state(&self, text: &str, path: PathBuf) -> Result<ClusterRecord, ProjectError> {
@@ -174,7 +178,7 @@ impl Project {
 }
 
 fn read_if_present(path: &Path) -> Result<Option<String>, ProjectError> {
-    match fs::read_to_string(path) {
+    match STATE.read_text(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(ProjectError::Read { path: path.to_owned(), source }),
