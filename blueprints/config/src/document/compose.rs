@@ -143,7 +143,7 @@ fn shift(node: &mut Node, offset: usize) {
                 shift(&mut entry.value, offset);
             }
         }
-        Kind::Scalar(..) | Kind::Rejected => {}
+        Kind::Scalar(..) | Kind::Alias(_) | Kind::Rejected => {}
     }
 }
 
@@ -167,7 +167,7 @@ fn merge(base: &mut Node, patch: Node) {
                 }
             }
         }
-        (_, kind) => *base = Node { span: patch.span, kind },
+        (_, kind) => *base = Node::new(patch.span, kind),
     }
 }
 

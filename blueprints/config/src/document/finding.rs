@@ -22,7 +22,7 @@ pub enum Code {
     /// Invalid UTF-8, or control or invisible characters.
     BadText,
     YamlSyntax,
-    /// An unsupported YAML feature: anchors, aliases, merge keys, tags or multiple documents.
+    /// An unsupported YAML feature: tags, directives, multiple documents, or an anchor or alias in a key.
     YamlFeature,
     DuplicateKey,
     /// A key that is not valid at its position.

@@ -10,18 +10,18 @@ use itertools::Itertools;
 
 use super::finding::{Code, Findings, SpanDiagnostic};
 use super::source::Span;
-use super::{Document, read};
+use super::{Document, read, tree};
 pub(super) use emit::quoted;
 
 /// Returns the blueprint in canonical layout. The input must be valid YAML, but its fields may be invalid.
 pub fn format(document: &Document) -> Result<String, Findings> {
-    let root = match &document.root {
+    let root = match tree::written(&document.source) {
         Some(root) if document.intact => root,
         _ => return Err(document.findings()),
     };
     let comments = comments::comments(&document.source);
     let text = (comments.len() <= comments::MAX_COMMENTS).then(|| {
-        let outline = comments::outline(&document.source, root, &comments);
+        let outline = comments::outline(&document.source, &root, &comments);
         emit::emit(&document.source, &outline)
     });
     if let Some(text) = text.filter(|text| is_equivalent(document, &comments, text)) {

@@ -525,7 +525,7 @@ fn number(text: &str) -> Option<u32> {
 /// Converts a node to JSON. Returns `None` if it contains unsupported YAML.
 pub(crate) fn value(node: &Node) -> Option<Value> {
     Some(match &node.kind {
-        Kind::Rejected => return None,
+        Kind::Alias(_) | Kind::Rejected => return None,
         Kind::List(items, _) => Value::Array(items.iter().map(value).collect::<Option<_>>()?),
         Kind::Map(entries, _) => {
             let entries = entries.iter().map(|entry| Some((entry.key.to_string(), value(&entry.value)?)));

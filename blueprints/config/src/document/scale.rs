@@ -4,8 +4,12 @@ use std::collections::BTreeMap;
 
 use castrum_model::diagnostic::did_you_mean;
 
-use super::Document;
-use super::tree::{Entry, Kind, Node};
+use super::source::{Source, Span};
+use super::tree::{self, Entry, Kind, MERGE_KEY, Node};
+use super::{Document, read};
+
+const GROUPS: &str = "groups";
+const COUNT: &str = "count";
 
 /// The reason why a group cannot be scaled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,63 +25,80 @@ pub enum ScaleError {
     Variable { group: String },
     #[error("the overlay does not set group `{group}`, and `scale` does not edit the base blueprint")]
     Inherited { group: String },
+    #[error("group `{group}` cannot be scaled alone, because it shares its size through an anchor")]
+    Shared { group: String },
 }
 
 /// Returns the text of a valid document with each group in `counts` set to that node count.
 pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<String, ScaleError> {
-    let groups = document.root.as_ref().and_then(|root| root.entry("groups"));
-    // In a valid blueprint, text in place of a map or a number is a reference to a variable.
-    let is_reference = |entry: Option<&Entry>| entry.is_some_and(|entry| entry.value.text().is_some());
-    let are_groups_a_reference = is_reference(groups);
-    let groups = groups.map_or_default(|entry| entry.value.entries());
-
-    let mut edits = BTreeMap::new();
+    let mut edited = document.clone();
     for (name, count) in counts {
-        let group = groups.iter().find(|entry| *entry.key == **name);
-        let count_entry = group.and_then(|group| group.value.entry("count"));
-        if are_groups_a_reference || is_reference(group) || is_reference(count_entry) {
-            return Err(ScaleError::Variable { group: name.clone() });
-        }
-        if document.is_overlay() && group.is_none_or(|group| group.value.entries().is_empty()) {
-            return Err(ScaleError::Inherited { group: name.clone() });
-        }
-        let Some(group) = group else {
-            let hint = did_you_mean(name, groups.iter().map(|entry| &*entry.key));
-            return Err(ScaleError::NoGroup { group: name.clone(), hint });
-        };
-        if group.value.entry("machines").is_some() {
-            return Err(ScaleError::Listed { group: name.clone() });
-        }
-        if group.value.entry("autoscale").is_some() {
-            return Err(ScaleError::Autoscaled { group: name.clone() });
-        }
-
-        edits.extend(edit(document, &group.value, *count));
+        check_scalable(document, name)?;
+        edited =
+            with_count(&edited, name, *count).ok_or_else(|| ScaleError::Shared { group: name.clone() })?;
     }
-
-    let mut text = document.source.text.clone();
-    // Apply the edits back to front, so that earlier offsets stay valid.
-    for ((start, end), new) in edits.into_iter().rev() {
-        text.replace_range(start..end, &new);
-    }
-    Ok(text)
+    Ok(edited.source.text)
 }
 
-/// Returns the byte range and the text that overwrite the group's `count`, or insert one if it has none.
-fn edit(document: &Document, group: &Node, count: u32) -> Option<((usize, usize), String)> {
-    if let Some(Entry { value, .. }) = group.entry("count") {
-        return Some(((value.span.start, value.span.end), count.to_string()));
+fn check_scalable(document: &Document, name: &str) -> Result<(), ScaleError> {
+    let groups = document.root.as_ref().and_then(|root| root.entry(GROUPS));
+    let group = groups.and_then(|groups| groups.value.entry(name));
+    let count = group.and_then(|group| group.value.entry(COUNT));
+
+    // In a valid blueprint, text in place of a map or a number is a reference to a variable.
+    if [groups, group, count].into_iter().flatten().any(|entry| entry.value.text().is_some()) {
+        return Err(ScaleError::Variable { group: name.to_owned() });
     }
+    if document.is_overlay() && group.is_none_or(|group| group.value.entries().is_empty()) {
+        return Err(ScaleError::Inherited { group: name.to_owned() });
+    }
+    let Some(group) = group else {
+        let known = groups.map_or_default(|entry| entry.value.entries());
+        let hint = did_you_mean(name, known.iter().map(|entry| &*entry.key));
+        return Err(ScaleError::NoGroup { group: name.to_owned(), hint });
+    };
+    if group.value.entry("machines").is_some() {
+        return Err(ScaleError::Listed { group: name.to_owned() });
+    }
+    if group.value.entry("autoscale").is_some() {
+        return Err(ScaleError::Autoscaled { group: name.to_owned() });
+    }
+    Ok(())
+}
+
+/// `None` if the group has no text of its own, or if the edit would also change another value.
+fn with_count(document: &Document, name: &str, count: u32) -> Option<Document> {
+    let source = &document.source;
+    let root = tree::written(source)?;
+    let (span, replacement) = edit(source, &root.entry(GROUPS)?.value.entry(name)?.value, count)?;
+
+    let mut text = source.text.clone();
+    text.replace_range(span.start..span.end, &replacement);
+    let edited = read(document.file(), text.as_bytes());
+
+    let mut expected = document.data()?;
+    expected[GROUPS][name].as_object_mut()?.insert(COUNT.to_owned(), count.into());
+    (edited.data() == Some(expected)).then_some(edited)
+}
+
+/// Returns the span and the text that overwrite the group's `count`, or add one if it has none of its own.
+fn edit(source: &Source, group: &Node, count: u32) -> Option<(Span, String)> {
+    if let Kind::Alias(_) = group.kind {
+        let alias = source.slice(group.span);
+        return Some((group.span, format!("{{ {MERGE_KEY}: {alias}, {COUNT}: {count} }}")));
+    }
+    if let Some(Entry { value, .. }) = group.entry(COUNT) {
+        return Some((value.span, count.to_string()));
+    }
+
     let first = group.entries().first()?.key_span.start;
     let flow = matches!(group.kind, Kind::Map(_, true));
-    let separator =
-        if flow { ", ".to_owned() } else { format!("\n{}", " ".repeat(document.source.indent(first))) };
-    Some(((first, first), format!("count: {count}{separator}")))
+    let separator = if flow { ", ".to_owned() } else { format!("\n{}", " ".repeat(source.indent(first))) };
+    Some((Span::at(first), format!("{COUNT}: {count}{separator}")))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::read;
     use super::*;
 
     const TEXT: &str = "\
@@ -136,5 +157,28 @@ groups:
         assert!(group == "agent" && hint.is_some_and(|hint| hint.contains("agents")));
         assert_eq!(scale_to(&[("listed", 2)]), Err(ScaleError::Listed { group: "listed".to_owned() }));
         assert_eq!(scale_to(&[("spare", 2)]), Err(ScaleError::Autoscaled { group: "spare".to_owned() }));
+    }
+
+    #[test]
+    fn scaling_overrides_a_shared_count_and_never_changes_another_group() {
+        let text = "\
+x-size: &size 2
+groups:
+  first: &first { role: agent, count: *size }
+  alias: *first
+  merged:
+    <<: *first
+  sized: { role: agent, count: *size }
+---
+";
+        let scale = |group: &str| scaled(&read("a.yaml", text.as_bytes()), &[(group.to_owned(), 7)].into());
+        for (group, before, after) in [
+            ("alias", "alias: *first", "alias: { <<: *first, count: 7 }"),
+            ("merged", "    <<: *first", "    count: 7\n    <<: *first"),
+            ("sized", "*size }\n---", "7 }\n---"),
+        ] {
+            assert_eq!(scale(group), Ok(text.replace(before, after)));
+        }
+        assert_eq!(scale("first"), Err(ScaleError::Shared { group: "first".to_owned() }));
     }
 }

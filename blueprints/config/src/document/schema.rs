@@ -18,6 +18,7 @@ pub fn text() -> String {
 pub fn schema() -> Value {
     let mut schema = record(&BLUEPRINT);
     schema["$schema"] = json!("https://json-schema.org/draft/2020-12/schema");
+    schema["patternProperties"] = json!({ format!("^{}", tree::EXTENSION_PREFIX): {} });
     schema["title"] = json!("Castrum blueprint");
     schema["description"] = json!("One file declares one cluster.");
     schema

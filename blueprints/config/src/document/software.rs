@@ -9,7 +9,7 @@ use super::fields::BLUEPRINT;
 use super::fmt::{format, quoted};
 use super::scalar::ScalarValue;
 use super::source::Source;
-use super::tree::{Entry, Kind, Node};
+use super::tree::{self, Entry, Kind, Node};
 use super::{Document, read};
 
 const SOFTWARE: &str = "software";
@@ -17,7 +17,7 @@ const SOFTWARE: &str = "software";
 /// Returns the text of a valid document with the new release `name`. `None` if its layout prevents the edit.
 pub fn with_release(document: &Document, name: &str, release: &Value) -> Option<String> {
     let source = &document.source;
-    let root = document.root.as_ref()?;
+    let root = &tree::written(source)?;
 
     let mut text = source.text.clone();
     match root.entry(SOFTWARE) {
@@ -51,7 +51,8 @@ pub fn with_release(document: &Document, name: &str, release: &Value) -> Option<
 /// Returns the text of a valid document without the release `name`. `None` if its layout prevents the edit.
 pub fn without_release(document: &Document, name: &str) -> Option<String> {
     let source = &document.source;
-    let software = document.root.as_ref()?.entry(SOFTWARE)?;
+    let root = tree::written(source)?;
+    let software = root.entry(SOFTWARE)?;
     let entries = software.value.entries();
     let index = entries.iter().position(|entry| &*entry.key == name)?;
 
@@ -202,6 +203,16 @@ mod tests {
         let text =
             "software:\n  a:  # gone\n    chart: a/a\n    # gone\n  # Kept.\n  b: { chart: a/b }  # kept\n";
         assert_eq!(remove(text, "a"), "software:\n  # Kept.\n  b: { chart: a/b }  # kept\n");
+    }
+
+    #[test]
+    fn edits_keep_anchors_and_a_trailing_document_marker() {
+        let before = "x-a: &a\n  chart: a/a\nsoftware:\n  web: &web\n    <<: *a\n  worker: *web\n---\n";
+        let after = add(before, &json!({ "chart": "a/b" }));
+        assert_eq!(after, before.replace("---", "  db:\n    chart: a/b\n---"));
+        assert_eq!(remove(&after, "db"), before);
+        assert_eq!(remove(before, "worker"), before.replace("  worker: *web\n", ""));
+        assert_eq!(without_release(&read("a.yaml", before.as_bytes()), "web"), None);
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Builds a tree of nodes with source positions from the YAML parser's events.
 //!
 //! Serde would stop at the first invalid value, whereas a tree allows reporting all errors at once. This
-//! module rejects unsupported YAML features (anchors, aliases, merge keys, tags, directives, multiple
-//! documents) and input that exceeds the size limits. The builder uses an explicit stack, so deep nesting
-//! cannot overflow the call stack.
+//! module rejects unsupported YAML features (tags, directives, multiple documents) and input that exceeds the
+//! size limits. The builder uses an explicit stack, so deep nesting cannot overflow the call stack.
+
+mod aliases;
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,11 @@ use super::path::{Step, show};
 use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 
+/// The key whose value, a map or a list of maps, is merged into the map that has the key.
+pub(crate) const MERGE_KEY: &str = "<<";
+/// Begins the top-level keys that only hold anchors, as in a Compose file.
+pub(crate) const EXTENSION_PREFIX: &str = "x-";
+
 const MAX_DEPTH: usize = 32;
 /// The maximum number of values. Parsing takes about half a microsecond per value.
 const MAX_VALUES: usize = 60_000;
@@ -28,6 +34,16 @@ pub(crate) struct Node {
     /// The source span. For a block list or map, only the start is known.
     pub(crate) span: Span,
     pub(crate) kind: Kind,
+    /// Only a [`written`] tree has anchors.
+    pub(crate) anchor: Option<Anchor>,
+}
+
+/// The `&name` in front of a value.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Anchor {
+    /// The parser's number for it. A name can be defined again, and then has another number.
+    id: usize,
+    pub(crate) span: Span,
 }
 
 /// The type and content of a YAML node.
@@ -39,6 +55,8 @@ pub(crate) enum Kind {
     List(Vec<Node>, bool),
     /// A map. The flag is `true` for flow style (`{a: b}`).
     Map(Vec<Entry>, bool),
+    /// A `*name`, with the number of its anchor. Only a [`written`] tree has aliases.
+    Alias(usize),
     /// Unsupported YAML that has already been reported.
     Rejected,
 }
@@ -53,6 +71,10 @@ pub(crate) struct Entry {
 }
 
 impl Node {
+    pub(crate) fn new(span: Span, kind: Kind) -> Self {
+        Self { span, kind, anchor: None }
+    }
+
     /// Resolves a scalar's type and value. A quoted scalar is text. Returns `None` for other nodes.
     pub(crate) fn scalar_value(&self) -> Option<ScalarValue> {
         match &self.kind {
@@ -92,9 +114,19 @@ impl Node {
     }
 }
 
-/// Builds the tree of `source` and adds errors to `diagnostics`. Returns `None` if the text is empty, is not
-/// valid YAML, has several documents or exceeds a limit.
+/// Builds the tree of `source`, with its aliases and merge keys expanded, and adds errors to `diagnostics`. Returns
+/// `None` if the text is empty, is not valid YAML, has several documents or exceeds a limit.
 pub(crate) fn build(source: &Source, diagnostics: &mut DiagnosticCollector) -> Option<Node> {
+    let root = parse(source, diagnostics)?;
+    aliases::expand(source, &root).map_err(|diagnostic| diagnostics.add(source, || diagnostic)).ok()
+}
+
+/// The tree of `source` as it is written, with its anchors, aliases and merge keys. Edits of the text need it.
+pub(crate) fn written(source: &Source) -> Option<Node> {
+    parse(source, &mut DiagnosticCollector::default())
+}
+
+fn parse(source: &Source, diagnostics: &mut DiagnosticCollector) -> Option<Node> {
     let mut options = options! {
         disallow_directives: true,
         emit_anchor_events: true,
@@ -103,13 +135,24 @@ pub(crate) fn build(source: &Source, diagnostics: &mut DiagnosticCollector) -> O
         block_nesting_limit: MAX_DEPTH + 2,
     };
     options.set_emit_comments(false);
-    let mut builder = Builder { source, diagnostics, stack: Vec::new(), root: None, nodes: 0, documents: 0 };
-    for event in Parser::new_from_str_with_options(&source.text, options) {
+    let mut builder =
+        Builder { source, diagnostics, stack: Vec::new(), root: None, nodes: 0, document_start: Span::at(0) };
+
+    let mut events = Parser::new_from_str_with_options(&source.text, options).peekable();
+    while let Some(event) = events.next() {
         let (event, range) = event.inspect_err(|error| builder.report_syntax_error(error)).ok()?;
-        if !builder.handle_event(event, &range) {
+        // The parser reports an anchor directly after the event of its value.
+        let anchor = match events.peek() {
+            Some(Ok((Event::Anchor { anchor_id, .. }, at))) => {
+                Some(Anchor { id: *anchor_id, span: span_of(at) })
+            }
+            _ => None,
+        };
+        if !builder.handle_event(event, &range, anchor) {
             return None;
         }
     }
+
     if builder.root.is_none() {
         let hint = "run `castrum init` to create a starter blueprint";
         builder.report(SpanDiagnostic::new(Code::MissingKey, Span::at(0), "the file is empty").hint(hint));
@@ -123,12 +166,13 @@ struct Builder<'a> {
     stack: Vec<Frame>,
     root: Option<Node>,
     nodes: usize,
-    documents: usize,
+    document_start: Span,
 }
 
 /// A list or map that has not ended yet.
 struct Frame {
     span: Span,
+    anchor: Option<Anchor>,
     flow: bool,
     content: Content,
 }
@@ -143,7 +187,7 @@ struct Key(Option<(Box<str>, Span)>);
 
 impl Builder<'_> {
     /// Handles the next event. Returns `false` if parsing should stop.
-    fn handle_event(&mut self, event: Event<'_>, range: &Range) -> bool {
+    fn handle_event(&mut self, event: Event<'_>, range: &Range, anchor: Option<Anchor>) -> bool {
         if self.diagnostics.is_full() {
             return false;
         }
@@ -154,18 +198,40 @@ impl Builder<'_> {
         }
 
         match event {
-            Event::DocumentStart { .. } => return self.begin_document(span),
-            Event::Anchor { .. } => {
-                self.reject(span, "YAML anchors", "write the value out wherever it is needed");
+            Event::DocumentStart { .. } => self.document_start = span,
+            // An empty document, such as the one after a trailing `---`.
+            Event::Scalar { style: ScalarStyle::Plain { implicit: true, .. }, .. }
+                if self.stack.is_empty() =>
+            {
+                return self.count_value(span);
             }
-            Event::Alias { .. } | Event::UnresolvedAlias { .. } => {
-                self.reject(span, "YAML aliases", "write the value out wherever it is needed");
-                self.push_node(Node { span, kind: Kind::Rejected });
+            Event::Scalar { .. }
+            | Event::SequenceStart { .. }
+            | Event::MappingStart { .. }
+            | Event::UnresolvedAlias { .. }
+                if self.root.is_some() =>
+            {
+                let hint = "one file declares one cluster: split it at `---`; Kubernetes objects belong in `software.NAME.manifests`";
+                self.reject(self.document_start, "several YAML documents in one file", hint);
+                return false;
             }
-            Event::Scalar { value, style, .. } => return self.scalar(&value, style, span),
-            Event::SequenceStart { style, .. } => return self.open(span, style, Content::List(Vec::new())),
+            Event::Alias { anchor_id, .. } => {
+                self.push_node(Node::new(span, Kind::Alias(anchor_id)));
+                return self.count_value(span);
+            }
+            Event::UnresolvedAlias { .. } => {
+                let hint = "define the anchor earlier in the same file, or quote text that begins with `*`";
+                self.report(
+                    SpanDiagnostic::new(Code::YamlSyntax, span, "this alias has no anchor").hint(hint),
+                );
+                self.push_node(Node::new(span, Kind::Rejected));
+            }
+            Event::Scalar { value, style, .. } => return self.scalar(&value, style, span, anchor),
+            Event::SequenceStart { style, .. } => {
+                return self.open(span, anchor, style, Content::List(Vec::new()));
+            }
             Event::MappingStart { style, .. } => {
-                return self.open(span, style, Content::Map(Vec::new(), None));
+                return self.open(span, anchor, style, Content::Map(Vec::new(), None));
             }
             Event::SequenceEnd { .. } | Event::MappingEnd { .. } => self.close(span),
             _ => {}
@@ -173,13 +239,10 @@ impl Builder<'_> {
         true
     }
 
-    fn begin_document(&mut self, span: Span) -> bool {
-        self.documents += 1;
-        if self.documents > 1 {
-            let hint = "one file declares one cluster: split it at `---`; Kubernetes objects belong in `software.NAME.manifests`";
-            self.reject(span, "several YAML documents in one file", hint);
-        }
-        self.documents == 1
+    /// Returns `false` if the value at `span` is one too many.
+    fn count_value(&mut self, span: Span) -> bool {
+        self.nodes += 1;
+        self.nodes <= MAX_VALUES || self.too_large(span, format!("there are more than {MAX_VALUES} values"))
     }
 
     /// Reports `diagnostic` at the path of the value that is being read.
@@ -198,41 +261,39 @@ impl Builder<'_> {
         false
     }
 
-    fn scalar(&mut self, text: &str, style: ScalarStyle, span: Span) -> bool {
+    fn scalar(&mut self, text: &str, style: ScalarStyle, span: Span, anchor: Option<Anchor>) -> bool {
         if text.len() > MAX_SCALAR_BYTES {
             let size = text.len() / 1024;
             let limit = MAX_SCALAR_BYTES / 1024;
             self.too_large(span, format!("a value of {size} KiB exceeds the limit of {limit} KiB"));
-            self.push_node(Node { span, kind: Kind::Rejected });
+            self.push_node(Node::new(span, Kind::Rejected));
             return true;
         }
         // Store a missing value as empty text, not as the `~` that the parser reports for it.
         let text = if matches!(style, ScalarStyle::Plain { implicit: true, .. }) { "" } else { text };
-        self.push_node(Node { span, kind: Kind::Scalar(text.into(), style) });
-        self.nodes += 1;
-        self.nodes <= MAX_VALUES || self.too_large(span, format!("there are more than {MAX_VALUES} values"))
+        self.push_node(Node { span, kind: Kind::Scalar(text.into(), style), anchor });
+        self.count_value(span)
     }
 
-    fn open(&mut self, span: Span, style: StructureStyle, content: Content) -> bool {
-        self.nodes += 1;
-        if self.nodes > MAX_VALUES {
-            return self.too_large(span, format!("there are more than {MAX_VALUES} values"));
+    fn open(&mut self, span: Span, anchor: Option<Anchor>, style: StructureStyle, content: Content) -> bool {
+        if !self.count_value(span) {
+            return false;
         }
         if self.stack.len() >= MAX_DEPTH {
             return self.too_large(span, format!("lists and maps are nested more than {MAX_DEPTH} deep"));
         }
-        self.stack.push(Frame { span, flow: style == StructureStyle::Flow, content });
+        self.stack.push(Frame { span, anchor, flow: style == StructureStyle::Flow, content });
         true
     }
 
     fn close(&mut self, end: Span) {
-        let Some(Frame { span, flow, content }) = self.stack.pop() else { return };
+        let Some(Frame { span, anchor, flow, content }) = self.stack.pop() else { return };
         let kind = match content {
             Content::List(items) => Kind::List(items, flow),
             Content::Map(entries, _) => Kind::Map(self.reject_duplicates(entries), flow),
         };
         let end = if flow { end.end } else { span.start };
-        self.push_node(Node { span: Span { start: span.start, end }, kind });
+        self.push_node(Node { span: Span { start: span.start, end }, kind, anchor });
     }
 
     /// Adds a complete node to the open list, or to the open map as its next key or value.
@@ -254,10 +315,22 @@ impl Builder<'_> {
     }
 
     fn usable_key(&mut self, node: Node) -> Option<(Box<str>, Span)> {
+        if let Some(anchor) = node.anchor {
+            self.reject(
+                anchor.span,
+                "anchors on keys",
+                "put the anchor after the key, or on a line of its own",
+            );
+        }
+
         let resolved = node.scalar_value();
         match node.kind {
-            Kind::Scalar(text, ScalarStyle::Plain { .. }) if &*text == "<<" => {
-                self.reject(node.span, "YAML merge keys", "write the values out wherever they are needed");
+            Kind::Alias(_) => {
+                self.reject(
+                    node.span,
+                    "aliases as keys",
+                    "write the key out, or merge a map with `<<: *NAME`",
+                );
                 None
             }
             Kind::Scalar(text, _) if resolved != Some(ScalarValue::Null) => Some((text, node.span)),

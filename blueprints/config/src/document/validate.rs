@@ -10,7 +10,7 @@ use super::formats::StringFormat;
 use super::path::{Step, show};
 use super::scalar::ScalarValue;
 use super::source::{Source, Span};
-use super::tree::{Kind, Node};
+use super::tree::{EXTENSION_PREFIX, Kind, Node};
 use super::types::{Field, Map, Presence, Record, Shape};
 use crate::hints;
 
@@ -270,6 +270,9 @@ impl<'a> Walker<'a> {
 
     fn record(&mut self, node: &'a Node, record: &'static Record, at: Span) {
         for entry in node.entries() {
+            if self.path.is_empty() && entry.key.starts_with(EXTENSION_PREFIX) {
+                continue;
+            }
             let Some(field) = record.field(&entry.key) else {
                 self.inside(&*entry.key, |walker| walker.unknown(&entry.key, entry.key_span, record));
                 continue;

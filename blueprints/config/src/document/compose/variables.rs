@@ -11,7 +11,7 @@ use super::Composer;
 use crate::document::finding::Code;
 use crate::document::scalar::ScalarValue;
 use crate::document::source::Span;
-use crate::document::tree::{self, Entry, Kind, Node};
+use crate::document::tree::{self, EXTENSION_PREFIX, Entry, Kind, Node};
 use crate::document::{BYTES_LIMIT, raw};
 
 /// The prefix of the environment variables that set a blueprint's variables.
@@ -75,13 +75,14 @@ pub(super) fn expand(
             }
             Some(_) => {}
         }
-        values.insert(name.to_owned(), value.unwrap_or(Node { span: entry.key_span, kind: Kind::Rejected }));
+        values.insert(name.to_owned(), value.unwrap_or(Node::new(entry.key_span, Kind::Rejected)));
     }
 
     let mut expander =
         Expander { composer, values: &values, used: BTreeSet::new(), budget: Some(BYTES_LIMIT) };
     if let Kind::Map(entries, _) = &mut root.kind {
-        for entry in entries.iter_mut().filter(|entry| &*entry.key != VARIABLES) {
+        let is_expanded = |key: &str| key != VARIABLES && !key.starts_with(EXTENSION_PREFIX);
+        for entry in entries.iter_mut().filter(|entry| is_expanded(&entry.key)) {
             expander.node(&mut entry.value);
         }
     }
@@ -196,7 +197,7 @@ fn read_text(
             return tree::build(source, diagnostics);
         }
         let style = if is_text { ScalarStyle::double_quoted() } else { ScalarStyle::plain() };
-        Some(Node { span: Span { start: 0, end: source.text.len() }, kind: Kind::Scalar(text.into(), style) })
+        Some(Node::new(Span { start: 0, end: source.text.len() }, Kind::Scalar(text.into(), style)))
     })?;
     Some(Entry { key: name.into(), key_span: value.span, value })
 }
@@ -236,10 +237,9 @@ impl<'a> Expander<'a> {
                 }
             }
             Kind::Scalar(text, _) if text.contains(OPENING) => {
-                *node =
-                    self.scalar(text, node.span).unwrap_or(Node { span: node.span, kind: Kind::Rejected });
+                *node = self.scalar(text, node.span).unwrap_or(Node::new(node.span, Kind::Rejected));
             }
-            Kind::Scalar(..) | Kind::Rejected => {}
+            Kind::Scalar(..) | Kind::Alias(_) | Kind::Rejected => {}
         }
     }
 
@@ -284,7 +284,7 @@ impl<'a> Expander<'a> {
         }
 
         expanded.push_str(rest);
-        Some(Node { span, kind: Kind::Scalar(expanded.into(), ScalarStyle::double_quoted()) })
+        Some(Node::new(span, Kind::Scalar(expanded.into(), ScalarStyle::double_quoted())))
     }
 
     /// Looks up the variable that the scalar at `span` refers to. `None` if an error was reported.

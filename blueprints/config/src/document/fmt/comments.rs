@@ -213,9 +213,12 @@ impl<'a> Outline<'a> {
 
 /// Returns the start of a list item: its dash, if it has one. Comments may separate the dash from the value.
 fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) -> usize {
-    let start = match &item.kind {
+    let start = match (item.anchor, &item.kind) {
+        (Some(anchor), _) => anchor.span.start,
         // Start a nested block list at its first dash, which the parser's span leaves out.
-        Kind::List(items, false) if !items.is_empty() => item_start(source, comments, &items[0], false),
+        (None, Kind::List(items, false)) if !items.is_empty() => {
+            item_start(source, comments, &items[0], false)
+        }
         _ => item.span.start,
     };
     if flow {
@@ -223,7 +226,9 @@ fn item_start(source: &Source, comments: &[Comment], item: &Node, flow: bool) ->
     }
     let before = source.text.get(..start).unwrap_or("");
     let mut before = without_comments(before, comments);
-    if let Kind::Scalar(_, ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. }) = item.kind {
+    let is_block =
+        matches!(item.kind, Kind::Scalar(_, ScalarStyle::Literal { .. } | ScalarStyle::Folded { .. }));
+    if is_block && item.anchor.is_none() {
         // Step back over the `|` or `>` and any comment, which the parser's span leaves out.
         before = without_comments(before.trim_end_matches(|c: char| !c.is_whitespace()), comments);
     }

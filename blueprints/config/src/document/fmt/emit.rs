@@ -9,7 +9,7 @@ use serde_saphyr::granit_parser::ScalarStyle;
 use super::comments::{Item, Line, Outline};
 use crate::document::fields::BLUEPRINT;
 use crate::document::source::{Source, Span};
-use crate::document::tree::{Kind, Node};
+use crate::document::tree::{Kind, MERGE_KEY, Node};
 use crate::document::types::Shape;
 
 /// The line width beyond which a flow collection is expanded to block style.
@@ -90,16 +90,45 @@ impl<'a> Emitter<'a> {
         }
     }
 
-    /// Returns the entries of a map in field table order, with unknown keys last. List items keep their order.
+    /// Returns the entries of a map in field table order, with a merge key first and unknown keys last. List items keep
+    /// their order, and so does a map with an anchor inside, because an anchor must precede its aliases.
     fn in_order(&self, parent: usize, shape: Option<&Shape>) -> Vec<usize> {
         let mut ids = self.item(parent).children.clone();
-        if let Some(Shape::Record(record)) = shape {
+        if let Some(Shape::Record(record)) = shape
+            && !self.has_anchor_inside(parent)
+        {
             ids.sort_by_key(|id| {
                 let key = self.key(self.item(*id).key);
-                record.fields.iter().position(|field| field.key == key).unwrap_or(usize::MAX)
+                let position = record.fields.iter().position(|field| field.key == key);
+                (key != MERGE_KEY, position.unwrap_or(usize::MAX))
             });
         }
         ids
+    }
+
+    fn has_anchor_inside(&self, id: usize) -> bool {
+        let has_anchor = |child: &usize| self.anchor(*child).is_some() || self.has_anchor_inside(*child);
+        self.item(id).children.iter().any(has_anchor)
+    }
+
+    /// The `&name` of an entry's value.
+    fn anchor(&self, id: usize) -> Option<&'a str> {
+        self.item(id).node.anchor.map(|anchor| self.source.slice(anchor.span))
+    }
+
+    /// Puts the anchor of an entry's value in front of its `text`.
+    fn anchored(&self, id: usize, text: String) -> String {
+        match self.anchor(id) {
+            Some(anchor) if text.is_empty() => anchor.to_owned(),
+            Some(anchor) => format!("{anchor} {text}"),
+            None => text,
+        }
+    }
+
+    /// Whether the first entry nested in a list item is written on the line of the item's dash. An anchor there would
+    /// belong to that entry's key.
+    fn shares_dash_line(&self, id: usize, column: usize) -> bool {
+        self.anchor(id).is_none() && self.uses_block_style(id, column)
     }
 
     fn list(&mut self, parent: usize, shape: Option<&Shape>, indent: usize, inline: bool) {
@@ -120,7 +149,7 @@ impl<'a> Emitter<'a> {
     /// Returns the comments above the first entry nested in a list item. That entry is written on the same line as
     /// the item's dash, so the comments must move above the dash.
     fn hoisted(&self, id: usize, shape: Option<&Shape>, column: usize) -> Vec<&'a Line> {
-        if !self.uses_block_style(id, column) {
+        if !self.shares_dash_line(id, column) {
             return Vec::new();
         }
         let Some(&first) = self.in_order(id, shape).first() else { return Vec::new() };
@@ -131,7 +160,7 @@ impl<'a> Emitter<'a> {
 
     /// Returns the trailing comments of a list item in block style, which must move above its dash.
     fn hoisted_trailing(&self, id: usize, column: usize) -> Vec<Line> {
-        if !self.uses_block_style(id, column) {
+        if !self.shares_dash_line(id, column) {
             return Vec::new();
         }
         let item = self.item(id);
@@ -153,7 +182,7 @@ impl<'a> Emitter<'a> {
             self.write_block(id, shape, indent);
         } else {
             let text = match &item.node.kind {
-                Kind::Scalar(text, style) => self.scalar(item, text, *style, indent),
+                Kind::Scalar(text, style) => self.anchored(id, self.scalar(item, text, *style, indent)),
                 _ => self.inline(id, shape),
             };
             let (head, body) =
@@ -188,7 +217,12 @@ impl<'a> Emitter<'a> {
     /// Writes a list or map over several lines.
     fn write_block(&mut self, id: usize, shape: Option<&Shape>, indent: usize) {
         let item = self.item(id);
-        let in_item = item.key.is_none();
+        let anchor = self.anchor(id);
+        if let Some(anchor) = anchor {
+            self.out.extend([" ", anchor]);
+        }
+
+        let in_item = item.key.is_none() && anchor.is_none();
         if in_item {
             self.out.push(' ');
         } else {
@@ -227,7 +261,7 @@ impl<'a> Emitter<'a> {
     /// A value on one line, in brackets if it is a list or map.
     fn inline(&self, id: usize, shape: Option<&Shape>) -> String {
         let item = self.item(id);
-        match &item.node.kind {
+        let text = match &item.node.kind {
             Kind::List(..) => {
                 let inner = if let Some(Shape::List(inner)) = shape { Some(*inner) } else { None };
                 format!("[{}]", item.children.iter().map(|id| self.inline(*id, inner)).join(", "))
@@ -242,8 +276,10 @@ impl<'a> Emitter<'a> {
                 format!("{{ {} }}", self.in_order(id, shape).into_iter().map(entry).join(", "))
             }
             Kind::Scalar(text, style) => self.one_line(item.node, text, *style),
+            Kind::Alias(_) => self.source.slice(item.node.span).to_owned(),
             Kind::Rejected => String::new(),
-        }
+        };
+        self.anchored(id, text)
     }
 
     fn key(&self, span: Option<Span>) -> String {

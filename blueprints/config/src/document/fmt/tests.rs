@@ -109,6 +109,34 @@ fn comment_after_a_dash_moves_above_the_item() {
 }
 
 #[test]
+fn formatting_keeps_anchors_before_their_aliases() {
+    let tidy = "\
+x-agent: &agent  # shared
+  role: agent
+  disks:
+    # The first disk.
+    - &disk  # large
+      size: 10GiB
+    - *disk
+    - &page |
+      text
+    - &zones [&zone a, *zone]
+  empty: &nothing
+name: a
+groups:
+  small: *agent
+  large:
+    <<: *agent
+    role: agent
+    count: 5
+";
+    let untidy = tidy
+        .replace("<<: *agent\n    role: agent\n    count: 5", "count: 5\n    role: agent\n    <<:   *agent");
+    assert_eq!(formatted(&format!("{untidy}---\n")), tidy);
+    assert_eq!(formatted(tidy), tidy);
+}
+
+#[test]
 fn crlf_line_endings_are_accepted() {
     assert_eq!(formatted("name: a # b\r\n# c\r\napiVersion: x\r\n"), "# c\napiVersion: x\nname: a  # b\n");
 }

@@ -22,6 +22,9 @@ pub fn scale_edit(context: &Context, counts: &BTreeMap<String, u32>) -> Result<B
                 ScaleError::Autoscaled { group } => Some(format!(
                     "change `min` or `max` in `groups.{group}.autoscale`, and run `castrum apply`"
                 )),
+                ScaleError::Shared { group } => Some(format!(
+                    "move the shared keys to a top-level `x-` key, and give `groups.{group}` its own `count`"
+                )),
                 ScaleError::Listed { .. } => {
                     Some("add or remove entries under `machines` in the blueprint".to_owned())
                 }
