@@ -61,7 +61,7 @@ pub async fn removed_apis_in_use(client: &Client, version: &str) -> Result<Vec<R
                 uses.extend(names.iter().map(|name| RemovedApiUse {
                     resource: resource.clone(),
                     release: Some((*name).to_owned()),
-                }))
+                }));
             }
             None => uses.push(RemovedApiUse { resource, release: None }),
         }

@@ -153,7 +153,7 @@ impl Session {
                 match &channels.overflow {
                     Some(overflow) if !overflow.is_closed() => break overflow.clone(),
                     _ if Instant::now() >= deadline => {
-                        channels.overflow = Some((self.0.log_in_again)().await?)
+                        channels.overflow = Some((self.0.log_in_again)().await?);
                     }
                     _ => sleep(delay).await,
                 }
