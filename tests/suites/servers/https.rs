@@ -6,7 +6,6 @@ use serde_json::json;
 
 use super::internet::{self, Internet, NEIGHBOUR};
 use super::visit;
-use crate::kubernetes::printed;
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 const ORDER_TIMEOUT: Duration = Duration::from_mins(2);
@@ -34,8 +33,10 @@ pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
         let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).stderr;
         if status.contains("www.example.org") && status.contains("refused") { Ok(()) } else { Err(status) }
     });
-    let without_certificate = internet.curl("--connect-to ::vps.example.org: http://www.example.org/");
-    assert_eq!(without_certificate.as_deref(), Ok("open"));
+    let without_certificate = internet.curl(
+        "--output /dev/null --write-out %{redirect_url} --connect-to ::vps.example.org: http://www.example.org/",
+    );
+    assert_eq!(without_certificate.as_deref(), Ok("https://www.example.org/"));
 
     internet.set_records("www.example.org", &internet.addresses(1));
     poll_until(SETTLE_TIMEOUT, "a certificate", || internet.curl("https://www.example.org/"));
@@ -57,8 +58,8 @@ pub fn missing_secret_is_reported(world: &TestCluster) {
     assert!(status.stdout.contains("TLS Secret absent"), "{}", status.tail());
 }
 
-/// Another namespace's wildcard reserves a name, before the blueprint adds it to the app.
-pub fn taken_host_is_reported(world: &TestCluster, internet: &Internet) {
+/// Another namespace's wildcard covers a name, before the blueprint adds it to the app.
+pub fn blueprint_gets_a_taken_host(world: &TestCluster, internet: &Internet) {
     let [server, _] = internet.addresses(1);
     world.kubectl_line("create namespace tenant");
     world.kubectl_line("--namespace=tenant create ingress all --rule=*.example.org/*=none:80");
@@ -67,21 +68,12 @@ pub fn taken_host_is_reported(world: &TestCluster, internet: &Internet) {
 
     internet.set_records("blog.example.org", &[server]);
     world.set("software.web.values.extraHosts", json!(["blog.example.org"]));
-    let applied = world.apply();
-    let answer = internet.curl("--insecure https://blog.example.org/");
+    world.apply_ok();
+    poll_until(ORDER_TIMEOUT, "the app to get the host", || internet.curl("https://blog.example.org/"));
 
     world.kubectl_line("--namespace=tenant delete ingress/all");
-    poll_until(ORDER_TIMEOUT, "the app to get the host", || internet.curl("https://blog.example.org/"));
     world.remove("software.web.values.extraHosts");
     world.apply_ok();
-
-    answer.expect_err("the app does not get the requests");
-    assert_eq!(applied.code, 25, "{}", applied.tail());
-    assert!(
-        printed(&applied, "the host blog.example.org belongs to the namespace tenant"),
-        "{}",
-        applied.tail()
-    );
 }
 
 /// The serial number of the app's certificate, which must be valid.

@@ -37,7 +37,7 @@ fn one_server_grows_into_a_cluster() {
             scenario("dying unit", &|world| stock_host::apply_names_a_dying_unit(world, internet)),
             scenario("wrong DNS", &|world| https::wrong_dns_is_reported(world, internet)),
             scenario("missing Secret", &https::missing_secret_is_reported),
-            scenario("taken host", &|world| https::taken_host_is_reported(world, internet)),
+            scenario("taken host", &|world| https::blueprint_gets_a_taken_host(world, internet)),
             scenario("platform ports", &|world| {
                 firewall::services_cannot_take_platform_ports(world, internet);
             }),

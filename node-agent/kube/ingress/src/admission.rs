@@ -44,6 +44,8 @@ fn is_address(host: &str) -> bool {
 pub struct Hosts {
     pub owners: Owners,
     pub reserved: Reserved,
+    /// The hosts that belong to their owner because a release of the blueprint has them.
+    declared: BTreeSet<String>,
     /// The namespaces that may use every host. They own none.
     sharing: Vec<String>,
     /// The namespaces that exceed a limit. They keep their hosts, but get no new ones.
@@ -75,7 +77,7 @@ impl Hosts {
         recorded.retain(|host, namespace| in_use.contains(&(host.as_str(), namespace.as_str())));
         recorded.extend(reserved.0.clone());
 
-        let mut assigned = Self { owners: recorded, reserved, sharing, oversized };
+        let mut assigned = Self { owners: recorded, reserved, declared: BTreeSet::new(), sharing, oversized };
         for HostClaim { host, namespace, .. } in claims {
             if !assigned.is_oversized(namespace)
                 && assigned.owner(host).is_none_or(|owner| owner == namespace)
@@ -84,6 +86,35 @@ impl Hosts {
             }
         }
         assigned
+    }
+
+    /// Gives each of the blueprint's hosts to its release's namespace, even if another used it first. A reserved host
+    /// stays, and so does one that another release has too.
+    #[must_use]
+    pub fn with_declared(mut self, declared: &BTreeSet<(String, String)>) -> Self {
+        for (host, namespace) in declared {
+            if is_address(host) || self.is_sharing(namespace) || self.reserved.holder(host).is_some() {
+                continue;
+            }
+
+            let current = self.owners.get(host).map(|owner| (host.clone(), owner.clone()));
+            if current.is_none_or(|current| !declared.contains(&current)) {
+                self.owners.insert(host.clone(), namespace.clone());
+            }
+            self.declared.insert(host.clone());
+        }
+        self
+    }
+
+    /// The namespace to which the blueprint's releases give exactly this host.
+    pub fn declared_owner(&self, host: &str) -> Option<&String> {
+        self.owners.get(self.declared.get(host)?)
+    }
+
+    /// Whether a certificate with this name is valid for one of the blueprint's hosts in `namespace`.
+    pub fn covers_declared(&self, name: &str, namespace: &str) -> bool {
+        let is_covered = |host: &&String| *host == name || wildcard(host).as_deref() == Some(name);
+        self.declared.iter().filter(is_covered).any(|host| self.owners[host] == namespace)
     }
 
     pub fn is_sharing(&self, namespace: &str) -> bool {

@@ -136,6 +136,7 @@ pub struct Selection {
 
 impl Selection {
     /// A namespace keeps a `recorded` name while one of its certificates has it. A free name goes to the oldest Secret.
+    /// A certificate for a host of the blueprint comes before all others.
     pub fn new(mut recorded: Owners, mut certificates: Vec<Arc<Certificate>>, hosts: &Hosts) -> Self {
         certificates.sort_by(|a, b| a.created.cmp(&b.created));
         let refusals = remove_excess(&mut certificates);
@@ -145,6 +146,15 @@ impl Selection {
             .flat_map(|certificate| certificate.names.iter().map(|name| (name, &certificate.namespace)))
             .collect();
         recorded.retain(|name, namespace| in_use.contains(&(name, &*namespace)));
+        for (name, namespace) in in_use {
+            let has_priority = |owner: &String| {
+                hosts.covers_declared(name, owner)
+                    && hosts.reserved.rival_of_certificate(name, owner).is_none()
+            };
+            if has_priority(namespace) && !recorded.get(name).is_some_and(has_priority) {
+                recorded.insert(name.clone(), namespace.clone());
+            }
+        }
 
         let mut selection = Self { owners: recorded, served: Vec::new(), refusals };
         for certificate in &certificates {
@@ -202,6 +212,10 @@ impl Selection {
 
         // The owner of a wildcard host need not own all hosts below it.
         let host_owner = if name.starts_with('*') { None } else { hosts.owner(name) };
+        if hosts.declared_owner(name).is_some_and(|owner| owner != namespace) && host_owner.is_some() {
+            return host_owner;
+        }
+
         let owners = [host_owner, self.owners.get(name)];
         if owners.iter().flatten().any(|owner| *owner == namespace) {
             return None;
@@ -238,11 +252,12 @@ mod tests {
     }
 
     /// The namespaces whose Secret is served. `a` owns the host `a.test`, `b` owns `b.test` and `*.test`, and `shared`
-    /// may use every host. `secrets` has the oldest first.
+    /// may use every host. A release in `a` has the host `web.blueprint.example`. `secrets` has the oldest first.
     fn served(record: &mut Owners, secrets: &[(&str, &str)]) -> Vec<String> {
         let reserved = from_yaml("{www.shop.example: a, '*.bank.example': a}");
         let mut hosts = Hosts::assign(Owners::new(), &[], vec!["shared".to_owned()], reserved);
         hosts.owners = from_yaml("{a.test: a, b.test: b, '*.test': b}");
+        let hosts = hosts.with_declared(&[("web.blueprint.example".to_owned(), "a".to_owned())].into());
         let certificates = secrets.iter().map(|(namespace, data)| {
             let secret =
                 from_yaml(&format!("{{metadata: {{name: tls, namespace: {namespace}}}, data: {data}}}"));
@@ -273,6 +288,18 @@ mod tests {
             assert!(served(record, &[("b", &issue(&[name]))]).is_empty(), "{name}");
             assert_eq!(served(record, &[("a", &issue(&[name]))]), ["a"], "{name}");
         }
+    }
+
+    #[test]
+    fn certificate_for_a_host_of_the_blueprint_displaces_an_earlier_one() {
+        for name in ["web.blueprint.example", "*.blueprint.example"] {
+            let record = &mut Owners::from([(name.to_owned(), "b".to_owned())]);
+            assert_eq!(served(record, &[("b", &issue(&[name])), ("a", &issue(&[name]))]), ["a"], "{name}");
+        }
+
+        let record = &mut from_yaml("{web.blueprint.example: b}");
+        assert!(served(record, &[("b", &issue(&["web.blueprint.example"]))]).is_empty());
+        assert_eq!(served(record, &[("b", &issue(&["*.blueprint.example"]))]), ["b"]);
     }
 
     #[test]

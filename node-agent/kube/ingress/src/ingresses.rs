@@ -261,17 +261,20 @@ impl<'a> Reader<'a> {
             return;
         }
         for entry in self.ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
-            let Some(name) = entry.secret_name.clone().filter(|name| !name.is_empty()) else { continue };
-            review.secrets.insert((Some(review.namespace.clone()), name));
-
             let covers = |host: &str| {
                 let is_listed = |names: &Vec<String>| {
                     names.iter().any(|name| name == host || Some(name) == wildcard(host).as_ref())
                 };
                 entry.hosts.as_ref().is_none_or(is_listed)
             };
-            for host in self.hosts.iter().filter(|host| covers(host)) {
-                review.hosts_with_secret.insert((*host).to_owned(), review.namespace.clone());
+            let covered: Vec<_> =
+                self.hosts.iter().copied().filter(|host| covers(host)).map(str::to_owned).collect();
+            review.tls_hosts.extend(covered.clone());
+
+            let Some(name) = entry.secret_name.clone().filter(|name| !name.is_empty()) else { continue };
+            review.secrets.insert((Some(review.namespace.clone()), name));
+            for host in covered {
+                review.hosts_with_secret.insert(host, review.namespace.clone());
             }
         }
     }
@@ -330,10 +333,13 @@ pub mod tests {
     use crate::middlewares::Middlewares;
     use crate::middlewares::tests::declare;
 
-    /// The namespace `shop` has the Service `web` and the Middleware `office`.
+    /// The namespace `shop` has the Service `web` and the Middlewares `office` and `login`.
     pub fn with_references<T>(hosts: &Hosts, read: impl FnOnce(&References<'_>) -> T) -> T {
         let backends = backends();
-        let declared = vec![declare("shop", "office", "{ipAllowList: {sourceRange: [192.0.2.0/24]}}")];
+        let declared = vec![
+            declare("shop", "office", "{ipAllowList: {sourceRange: [192.0.2.0/24]}}"),
+            declare("shop", "login", "{forwardAuth: {address: 'http://web/verify'}}"),
+        ];
         let middlewares = Middlewares::new(declared, Vec::new(), &backends, &[]);
         read(&References { hosts, backends: &backends, service_rules: backends.access_rules(), middlewares })
     }
@@ -375,6 +381,22 @@ pub mod tests {
         assert_eq!(served("{}", &all), ["shared", "old"]);
         assert_eq!(served("{a.test: new}", &all), ["shared", "new"]);
         assert_eq!(served("{a.test: gone}", &all), ["shared", "old"]);
+    }
+
+    #[test]
+    fn host_of_the_blueprint_displaces_an_earlier_owner_but_no_reservation() {
+        let owner = |earlier: &str, host: &str, declared: &[&str]| {
+            let all = [ingress("early", 2020, earlier, "/"), ingress("bank", 2021, "b.test", "/")];
+            let declared =
+                declared.iter().map(|&namespace| (host.to_owned(), namespace.to_owned())).collect();
+            assign("{}", &all).with_declared(&declared).owner(host).cloned().unwrap()
+        };
+
+        assert_eq!(owner("a.test", "a.test", &["shop"]), "shop");
+        assert_eq!(owner("*.test", "a.test", &["shop"]), "shop");
+        assert_eq!(owner("a.test", "a.test", &["another", "early", "shop"]), "early");
+        assert_eq!(owner("a.test", "a.test", &["shared"]), "early");
+        assert_eq!(owner("a.test", "www.bank.test", &["shop"]), "bank");
     }
 
     #[test]

@@ -30,7 +30,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Result;
-use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, RECORD_NAME, recorded_owners};
+use castrum_kube_api::hosts::{
+    CERTIFICATES_KEY, DECLARED_NAME, HOSTS_KEY, RECORD_NAME, declared_hosts, recorded_owners,
+};
 use castrum_kube_api::ingress::{PROBLEMS_NAME, is_built_in};
 use castrum_kube_runtime::api::{self, SYSTEM_NAMESPACE};
 use castrum_kube_runtime::controller::{Cache, Controller, RESYNC};
@@ -103,7 +105,9 @@ impl Caches {
         Self {
             challenges: controller.watch(api::config_maps(client), "", Challenge::from_record),
             records: controller.watch(api::config_maps(client), "", |map| {
-                [RECORD_NAME, PROBLEMS_NAME].contains(&map.name_any().as_str()).then(|| map.clone())
+                [RECORD_NAME, DECLARED_NAME, PROBLEMS_NAME]
+                    .contains(&map.name_any().as_str())
+                    .then(|| map.clone())
             }),
             namespaces: controller.watch_all(client, |namespace: &Namespace| {
                 Some((namespace.name_any(), namespace.labels().clone()))
@@ -156,7 +160,9 @@ impl Admission {
         let sharing = sharing.map(|(name, _)| name.clone()).collect();
         let record = caches.record(RECORD_NAME)?;
         let recorded = recorded_owners(record.as_ref(), HOSTS_KEY);
-        let hosts = Hosts::assign(recorded, &claims, sharing, grants.reserved_hosts);
+        let declared_hosts = declared_hosts(caches.record(DECLARED_NAME)?.as_ref());
+        let hosts =
+            Hosts::assign(recorded, &claims, sharing, grants.reserved_hosts).with_declared(&declared_hosts);
 
         let mut certificates = Vec::new();
         let mut passwords = Vec::new();

@@ -118,6 +118,8 @@ pub struct Middleware {
     pub secret: Option<Item>,
     /// Whether it decides which clients have access.
     pub is_guard: bool,
+    /// Whether clients send it their credentials.
+    pub is_login: bool,
     growth: Growth,
 }
 
@@ -126,7 +128,7 @@ impl Middleware {
     pub fn unnamed(namespace: &str, spec: &Value) -> Self {
         let name = format!("filter-{:016x}", hash(spec.to_string()));
         let object = traefik_objects::item("Middleware", namespace, &name, spec);
-        Self { object, secret: None, is_guard: false, growth: Growth::of(spec) }
+        Self { object, secret: None, is_guard: false, is_login: false, growth: Growth::of(spec) }
     }
 }
 
@@ -260,6 +262,7 @@ impl<'a> Middlewares<'a> {
             growth: Growth::of(&spec),
             secret,
             is_guard: matches!(kind.as_str(), "basicAuth" | "forwardAuth" | "ipAllowList" | "ipWhiteList"),
+            is_login: matches!(kind.as_str(), "basicAuth" | "forwardAuth"),
         };
         let removal = lookalike_removal(declared).map(|spec| Middleware::unnamed(namespace, &spec));
         Ok(removal.into_iter().chain([translated]).collect())

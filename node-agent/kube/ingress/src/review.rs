@@ -81,6 +81,8 @@ pub struct Review {
     pub secrets: BTreeSet<Key>,
     /// The hosts for which a Secret is named, even a missing one, and the namespace of that Secret.
     pub hosts_with_secret: BTreeMap<String, String>,
+    /// The hosts that an Ingress lists under `tls`, with or without a Secret.
+    pub tls_hosts: BTreeSet<String>,
     pub problems: BTreeSet<Problem>,
 }
 
@@ -92,6 +94,7 @@ impl Review {
             routes: Vec::new(),
             secrets: BTreeSet::new(),
             hosts_with_secret: BTreeMap::new(),
+            tls_hosts: BTreeSet::new(),
             problems: BTreeSet::new(),
         }
     }
@@ -126,6 +129,10 @@ impl Review {
 
     pub fn is_served(&self) -> bool {
         self.routes.iter().any(|route| route.forward().is_some())
+    }
+
+    pub fn asks_for_tls(&self, host: &str) -> bool {
+        self.tls_hosts.contains(host) || self.hosts_with_secret.contains_key(host)
     }
 
     /// Whether the object has this annotation with the value `false`.

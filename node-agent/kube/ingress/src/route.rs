@@ -96,6 +96,10 @@ impl Forward {
         Self { redirects_to_https: false, middlewares, services }
     }
 
+    pub fn has_login(&self) -> bool {
+        self.middlewares.iter().any(|middleware| middleware.is_login)
+    }
+
     fn is_guarded(&self) -> bool {
         self.middlewares.iter().any(|middleware| middleware.is_guard)
     }

@@ -130,7 +130,8 @@ pub fn problems_reach_the_owner(world: &TestCluster) {
     site.await_event("ingress/broken-port", "SettingIgnored", "replacePathRegex");
     site.await_event("ingress/broken-twin", "SettingIgnored", "the older Ingress shop/broken gets");
     site.await_event("ingress/broken-nginx", "RuleRefused", "forwardAuth");
-    await_response(world, "broken.test/admin", &[], 503, "");
+    await_response(world, "broken.test/admin", &[], 301, "https://broken.test/admin");
+    await_response(world, "https://broken.test/admin", &["--insecure"], 503, "");
 
     for name in ["ingress/squatter-used", "ingress/squatter-reserved"] {
         rival.await_event(name, "HostRefused", "belongs to the namespace shop");

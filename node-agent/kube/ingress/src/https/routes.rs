@@ -33,13 +33,15 @@ pub struct Admitted<'a> {
     pub served: &'a [Arc<Certificate>],
 }
 
-/// The effects of the `https` section.
+/// The effects of the `https` section, and of the routes' own certificates.
 #[derive(Default)]
 pub struct Additions {
     /// The ordered certificates that Traefik gets.
     pub certificates: Vec<Arc<Certificate>>,
-    /// The hosts that have a certificate.
+    /// The hosts that have a certificate, or are meant to get one.
     secured: BTreeSet<String>,
+    /// The hosts for which the `https` section cannot provide a certificate. Only their logins are redirected.
+    uncertifiable: BTreeSet<String>,
     /// `None` without an `https` section.
     pub desired: Option<Arc<Desired>>,
 }
@@ -48,7 +50,7 @@ pub struct Additions {
 fn secure_routes(review: &Review) -> impl Iterator<Item = &Route> {
     review.routes.iter().filter(|route| {
         let is_challenge = route.path.text().starts_with(CHALLENGE_PATH);
-        route.entry_point == HTTPS && route.host != ANY_HOST && route.forward().is_some() && !is_challenge
+        route.entry_point == HTTPS && route.forward().is_some() && !is_challenge
     })
 }
 
@@ -75,7 +77,6 @@ impl Admitted<'_> {
     /// `stored` has the certificates of all namespaces.
     pub fn additions(&self, config: &Config, stored: &[Arc<Certificate>], now: Timestamp) -> Additions {
         let mut additions = Additions::default();
-        let Some(settings) = config.settings.clone() else { return additions };
         let ordered = stored.iter().filter(|certificate| certificate.namespace == NAMESPACE);
         let mut unused: BTreeMap<_, _> = ordered.map(|each| (each.secret.key.1.clone(), each)).collect();
 
@@ -89,46 +90,51 @@ impl Admitted<'_> {
             let named: Vec<_> =
                 users.iter().filter_map(|review| review.hosts_with_secret.get(name)).collect();
             let own_expiry = self.own_expiry(name, &[&named[..], &[namespace]].concat());
-            let needs_certificate = own_expiry.is_none_or(|end| end <= now);
-            // An expired one keeps the redirect, or clients would send their passwords in plain text without a warning.
-            let mut has_certificate = own_expiry.is_some();
+            // Without a valid certificate, clients get an error instead of sending their passwords in plain text.
+            if own_expiry.is_some() || users.iter().any(|review| review.asks_for_tls(name)) {
+                additions.secured.insert(name.clone());
+            }
 
-            if needs_certificate && !users.iter().any(|review| review.opts_out(CERTIFICATE_ANNOTATION)) {
-                // It stays in use until another CA or the host's own Secret provides a successor.
-                let certificate = unused.remove(name);
-                additions.certificates.extend(certificate.cloned());
-                has_certificate |= certificate.is_some();
+            let Some(settings) = &config.settings else { continue };
+            let has_valid_certificate = own_expiry.is_some_and(|end| end > now);
+            if has_valid_certificate || users.iter().any(|review| review.opts_out(CERTIFICATE_ANNOTATION)) {
+                continue;
+            }
 
+            // It stays in use until another CA or the host's own Secret provides a successor.
+            let certificate = unused.remove(name);
+            additions.certificates.extend(certificate.cloned());
+            let unsupported = unsupported_name(name, &settings.server);
+            if certificate.is_some() || unsupported.is_none() {
+                additions.secured.insert(name.clone());
+            } else {
+                additions.uncertifiable.insert(name.clone());
+            }
+
+            if name != ANY_HOST {
                 let current = certificate.filter(|each| each.acme_server.as_ref() == Some(&settings.server));
-                let obstacle = if named.is_empty() {
-                    unsupported_name(name, &settings.server)
-                } else {
-                    Some(UNUSABLE_SECRET)
-                };
                 hosts.push(Host {
                     shadowed_by: self.shadowing_secret(name),
                     name: name.clone(),
                     namespace: namespace.clone(),
-                    obstacle,
+                    obstacle: if named.is_empty() { unsupported } else { Some(UNUSABLE_SECRET) },
                     issued: current.map(|each| each.validity.clone()),
                 });
-            }
-            if has_certificate {
-                additions.secured.insert(name.clone());
             }
         }
 
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
         // Until it expires, a certificate spares a returning host a new order.
         unused.retain(|_, certificate| certificate.validity.end < now);
+        let obsolete = unused.into_keys().collect();
         additions.desired =
-            Some(Arc::new(Desired { settings, hosts, obsolete: unused.into_keys().collect() }));
+            config.settings.clone().map(|settings| Arc::new(Desired { settings, hosts, obsolete }));
         additions
     }
 }
 
 impl Additions {
-    /// A copy for port 80 of each route whose host has a certificate. It replaces an equal route there.
+    /// A copy for port 80 of each route that is meant for HTTPS. It replaces an equal route there.
     pub fn redirects(&self, review: &Review) -> Vec<Route> {
         if review.opts_out(REDIRECT_ANNOTATION) {
             return Vec::new();
@@ -139,10 +145,11 @@ impl Additions {
             let action = Action::Forward(Arc::new(forward));
             Some(Route { entry_point: HTTP.to_owned(), action, ..route.clone() })
         };
-        secure_routes(review)
-            .filter(|route| self.secured.contains(&route.host))
-            .filter_map(redirect)
-            .collect()
+        let needs_https = |route: &&Route| {
+            let has_login = route.forward().is_some_and(Forward::has_login);
+            self.secured.contains(&route.host) || (has_login && self.uncertifiable.contains(&route.host))
+        };
+        secure_routes(review).filter(needs_https).filter_map(redirect).collect()
     }
 }
 
@@ -232,12 +239,51 @@ mod tests {
     }
 
     #[test]
-    fn host_is_redirected_once_it_has_a_certificate() {
+    fn host_is_redirected_even_before_it_has_a_certificate() {
         let stored = [certificate(NAMESPACE, "a.test", "ca")];
-        assert_eq!(effects("", "", &[]), ["order"]);
+        assert_eq!(effects("", "", &[]), ["order", "redirect"]);
         assert_eq!(effects("", "", &stored), ["serve", "redirect"]);
         assert_eq!(effects("castrum.internal/https-redirect: 'false'", "", &stored), ["serve"]);
         assert!(effects("castrum.internal/https-certificate: 'false'", "", &stored).is_empty());
+    }
+
+    /// Whether port 80 redirects an Ingress of the namespace `shop` that has one path of `host`.
+    fn is_redirected(config: &Config, host: &str, annotations: &str, tls: &str) -> bool {
+        let all: [Arc<Ingress>; 1] = [Arc::new(from_yaml(&format!(
+            "metadata: {{name: web, namespace: shop, annotations: {{{annotations}}}}}\n\
+             spec: {{tls: [{tls}], rules: [{{host: '{host}', http: {{paths: [{{path: /, pathType: Prefix, backend: {{}}}}]}}}}]}}"
+        )))];
+        let hosts = assign("{}", &all);
+        let reviews = review_all("{}", &all);
+        assert!(reviews[0].is_served(), "{:?}", reviews[0].problems);
+
+        let admitted = Admitted { hosts: &hosts, reviews: &reviews, served: &[] };
+        !admitted.additions(config, &[], Timestamp::now()).redirects(&reviews[0]).is_empty()
+    }
+
+    #[test]
+    fn tls_entry_redirects_without_an_https_section() {
+        let without = Config { settings: None, ..config() };
+        for (host, tls, expected) in [
+            ("a.test", "", false),
+            ("a.test", "{secretName: missing}", true),
+            ("a.test", "{hosts: [a.test]}", true),
+            ("a.test", "{secretName: other, hosts: [b.test]}", false),
+            ("", "{secretName: any}", true),
+        ] {
+            assert_eq!(is_redirected(&without, host, "", tls), expected, "{host} {tls}");
+        }
+    }
+
+    #[test]
+    fn host_that_can_get_no_certificate_redirects_only_its_logins() {
+        let through = |name: &str| {
+            format!("traefik.ingress.kubernetes.io/router.middlewares: shop-{name}@kubernetescrd")
+        };
+        for host in ["intranet", "*.a.test", ""] {
+            assert!(is_redirected(&config(), host, &through("login"), ""), "{host}");
+            assert!(!is_redirected(&config(), host, &through("office"), ""), "{host}");
+        }
     }
 
     #[test]
@@ -262,10 +308,10 @@ mod tests {
 
     #[test]
     fn only_the_owner_s_secrets_prevent_an_order() {
-        assert!(effects("", "{secretName: pending}", &[]).is_empty());
-        assert_eq!(effects("", "{secretName: other, hosts: [b.test]}", &[]), ["order"]);
+        assert_eq!(effects("", "{secretName: pending}", &[]), ["redirect"]);
+        assert_eq!(effects("", "{secretName: other, hosts: [b.test]}", &[]), ["order", "redirect"]);
         assert_eq!(effects("", "", &[certificate("shop", "*.test", "ca")]), ["redirect"]);
-        assert_eq!(effects("", "", &[certificate("rival", "*.test", "ca")]), ["order"]);
+        assert_eq!(effects("", "", &[certificate("rival", "*.test", "ca")]), ["order", "redirect"]);
     }
 
     #[test]
