@@ -119,7 +119,10 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* Admits the release's namespace, the ingress, and the namespaces in the value `allowFrom`. */ -}}
+{{- /*
+Admits the release's namespace, the ingress, the namespaces in the value `allowFrom`, and the releases in `clients`.
+Options: `closed`, which admits only the release's own pods of its namespace, and leaves the port of `host` to the ingress.
+*/ -}}
 {{- define "castrum.networkPolicy" -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -133,14 +136,25 @@ spec:
     - {}
     {{- else }}
     - from:
+        {{- if .closed }}
+        - podSelector: {matchLabels: {app.kubernetes.io/instance: {{ quote .Release.Name }} }}
+        {{- else }}
         - podSelector: {}
+        {{- end }}
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: castrum-system}}
           podSelector: {matchLabels: {app.kubernetes.io/name: traefik}}
         {{- range .Values.allowFrom }}
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ . | quote }} }}
         {{- end }}
-    {{- if .Values.host }}
-    {{- /* This port is public anyway. Other network providers and ingress controllers do not match the selector above. */}}
+        {{- range .Values.clients }}
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ dir . | quote }} }}
+          podSelector: {matchLabels: {app.kubernetes.io/instance: {{ base . | quote }} }}
+        {{- end }}
+        {{- if and .closed .Values.metrics }}
+        - podSelector: {matchLabels: {app.kubernetes.io/name: victoria-metrics}}
+        {{- end }}
+    {{- if and .Values.host (or (not .closed) (eq (.Values.network | default "") "other")) }}
+    {{- /* Other network providers and ingress controllers do not match the selector above. */}}
     - ports: [{port: http, protocol: TCP}]
     {{- end }}
     {{- end }}

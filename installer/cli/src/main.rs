@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use castrum_software::post_render;
+use castrum_software::{checksums, post_render};
 
 /// Planning a large cluster makes millions of small allocations, on which glibc's allocator spends a quarter of the time.
 #[cfg(target_os = "linux")]
@@ -19,9 +19,11 @@ fn main() -> ExitCode {
 
 fn filter_for_helm() -> ExitCode {
     let filter = || {
-        io::stdout().write_all(
-            post_render::keep_data(&io::read_to_string(io::stdin())?).map_err(io::Error::other)?.as_bytes(),
-        )
+        let mut manifests = io::read_to_string(io::stdin())?;
+        if let Ok(key) = std::env::var(checksums::KEY_VARIABLE) {
+            manifests = checksums::with_key(&manifests, &key);
+        }
+        io::stdout().write_all(post_render::keep_data(&manifests).map_err(io::Error::other)?.as_bytes())
     };
     if let Err(error) = filter() {
         let _ = writeln!(io::stderr(), "{error}");

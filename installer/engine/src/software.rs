@@ -29,7 +29,7 @@ use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, valu
 use castrum_software::kubernetes::refusals;
 use castrum_software::secrets::{KnownSecrets, PLACEHOLDER, placeholder};
 use castrum_software::sources::{self, Charts};
-use castrum_software::{Deployment, ErrorKind, Review, security, sops};
+use castrum_software::{Deployment, ErrorKind, Review, catalog, checksums, security, sops};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
 use castrum_state::text::clean;
@@ -184,12 +184,23 @@ impl Software {
             let observability = context.blueprint.stack.settings.get("observability-api");
             let frees_metrics_api =
                 observability.and_then(|settings| settings.get("resourceMetrics")?.as_bool()) == Some(false);
+            let mut checksum_key = None;
+            if let Some(keyring) = keyring
+                && checksums::needs_key(&release, chart)
+            {
+                checksum_key =
+                    Some(keyring.seeds().fingerprint(&format!("the checksums of {name}")).to_string());
+            }
+
             let chart = Arc::clone(chart);
-            Ok((name.clone(), Deployment { release, chart, desired, values, secrets, frees_metrics_api }))
+            Ok((
+                name.clone(),
+                Deployment { release, chart, desired, values, secrets, checksum_key, frees_metrics_api },
+            ))
         };
 
         let mut deployments = self.charts.iter().map(deployment).collect::<Result<_, Error>>()?;
-        add_secrets_digests(&mut deployments);
+        catalog::complete_values(&mut deployments, &context.stack, &context.add_ons);
         Ok(deployments)
     }
 
@@ -321,23 +332,6 @@ fn add_render_failure(plan: &mut SoftwarePlan, change: &ReleaseChange, error: &E
     }
 }
 
-/// Gives each `castrum/app` a variable with a digest of the secrets of the releases in its `envFromSecrets`, so that a new
-/// password rolls its pods. Only releases in `needs` count, because another one could update its Secret after the restart.
-fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
-    let digests: BTreeMap<_, _> =
-        deployments.iter().map(|(name, source)| (name.clone(), Digest::of_json(&source.secrets))).collect();
-    for app in deployments.values_mut().filter(|app| app.release.source.to_string() == "castrum/app") {
-        let names = app.release.values.get("envFromSecrets").and_then(Value::as_array).into_iter().flatten();
-        let needed = names.filter_map(Value::as_str).filter(|name| app.release.needs.contains(*name));
-        let sources: Vec<_> = needed.filter_map(|name| digests.get(name)).collect();
-        if !sources.is_empty() {
-            let digest = Digest::of_json(&sources);
-            set_value(&mut app.values, "env.CASTRUM_SECRETS_DIGEST", digest.short().into());
-            app.desired.values = ValueDigests::of(&app.values);
-        }
-    }
-}
-
 /// Removes the uninstalls, adoptions and data format changes that `approved` does not list, and the changes that it skips.
 /// Returns an error for each unlisted change.
 pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Error> {
@@ -461,7 +455,9 @@ software:
   db: { chart: castrum/postgresql, secrets: { password: "file:password" } }
   reader: { chart: castrum/app, needs: [db], values: { image: a, envFromSecrets: [db] } }
   other: { chart: castrum/app, needs: [db], values: { image: a } }
-  migration: { chart: castrum/job, needs: [db], values: { image: a, envFromSecrets: [db] } }
+  migration: { chart: castrum/job, needs: [db], values: { image: a, envFromSecrets: [db, logs] } }
+  logs: { chart: castrum/rsyslog }
+  sender: { chart: castrum/app, namespace: shop, needs: [logs], values: { image: a } }
 "#;
         let dir = tempfile::tempdir().unwrap();
         let [before, after] = ["first-password", "second-password"].map(|password| {
@@ -481,5 +477,9 @@ software:
         });
         let changed = before.keys().filter(|name| before[*name].desired != after[*name].desired);
         assert_eq!(changed.map(ReleaseName::as_str).collect::<Vec<_>>(), ["db", "reader"]);
+
+        let keyed = after.iter().filter(|(_, each)| checksums::needs_key(&each.release, &each.chart));
+        assert_eq!(keyed.map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["db"]);
+        assert_eq!(after["logs"].values["clients"], serde_json::json!(["default/migration", "shop/sender"]));
     }
 }

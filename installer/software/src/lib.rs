@@ -6,7 +6,9 @@
 //!
 //! The engine decides what to do, with the plan of `castrum_planner::software`.
 
+pub mod catalog;
 pub mod chart;
+pub mod checksums;
 mod error;
 pub mod helm;
 pub mod kubernetes;
@@ -46,6 +48,8 @@ pub struct Deployment {
     pub values: Map<String, Value>,
     /// The secrets in `values`.
     pub secrets: Vec<String>,
+    /// See [`checksums`]. `None` if the release needs none, and without a keyring.
+    pub checksum_key: Option<String>,
     /// Whether the blueprint turns the built-in `metrics.k8s.io` off. The masters do that before any release changes.
     pub frees_metrics_api: bool,
 }

@@ -44,7 +44,10 @@ variables that the value refers to come first.
 metadata:
   labels: {{- include "castrum.labels" . | nindent 4 }}
   annotations:
+    {{- /* The pods of a job are never restarted. */}}
+    {{- if eq .restartPolicy "Always" }}
     checksum/config: {{ include "castrum.checksum" . | quote }}
+    {{- end }}
     cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tmp
     {{- with (.Values.volume).backupCheck }}
     castrum.internal/backup-check: {{ include "castrum.json" . }}

@@ -17,6 +17,7 @@ mod growth;
 mod guard;
 pub mod health;
 mod history;
+mod hosts;
 pub mod inventory;
 mod jobs;
 pub mod logs;
@@ -68,10 +69,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::poll::POLL_INTERVAL;
-use crate::helm;
 use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
-use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
+use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review, checksums, helm};
 use adoption::Adoption;
 use diff::Comparison;
 use discovery::Discovery;
@@ -243,7 +243,7 @@ impl Kubernetes {
         let chart = jobs::stage(&self.client, change, deployment).await?;
         let render = async |flags: &[&str]| {
             let mut command = self.template(change).await?;
-            command.args(flags);
+            command.args(flags).envs(checksums::environment(deployment));
             chart.render(command, &deployment.values).await
         };
 
@@ -347,7 +347,7 @@ impl Kubernetes {
         } else {
             command.args(["upgrade", name, "--install", "--reset-values", "--skip-crds"]);
         }
-        command.args(apply_flags(&deployment.release));
+        command.args(apply_flags(&deployment.release)).envs(checksums::environment(deployment));
         command.arg(format!("--timeout={}s", deployment.release.timeout_seconds));
         if deployment.release.wait {
             command.args(["--wait", "--wait-for-jobs"]);
@@ -533,6 +533,11 @@ impl Installer for Kubernetes {
         let (crds, _) = self.review_crds(change, deployment).await?;
         pruning::refuse_unapproved(&self.client, change, &crds, approved).await?;
 
+        // Helm explains why a chart does not render.
+        if let Ok(next) = self.render(change, deployment).await {
+            hosts::record(&self.client, change, &next).await?;
+        }
+
         let adoption = self.secure_records(change, deployment).await?;
         let limit = Duration::from_secs(deployment.release.timeout_seconds.into());
         let number = self.await_idle(change, limit, report).await?;
@@ -581,6 +586,7 @@ impl Installer for Kubernetes {
             revision.orphan(&self.client, &kept).await?;
         }
         self.run_uninstall(change, &revisions).await?;
+        hosts::record(&self.client, change, &[]).await?;
 
         // A failed adoption leaves records that Helm does not see.
         let id = ReleaseId::from(change);

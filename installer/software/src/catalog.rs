@@ -1,0 +1,94 @@
+//! Sets the values of the catalog's packages that follow from the rest of the blueprint.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_config::software::Release;
+use castrum_config::stack::{KubernetesComponent, Stack};
+use castrum_model::names::{Digest, ReleaseName};
+use castrum_planner::software::ValueDigests;
+use serde_json::Value;
+
+use crate::Deployment;
+use crate::chart::{AddOn, set_value};
+
+const APP: &str = "castrum/app";
+/// These packages have no password, so they admit only their clients.
+const WITHOUT_PASSWORD: [&str; 2] = ["castrum/flink", "castrum/rsyslog"];
+
+type Deployments = BTreeMap<ReleaseName, Deployment>;
+
+pub fn complete_values(deployments: &mut Deployments, stack: &Stack, add_ons: &BTreeMap<String, AddOn>) {
+    let mut additions = Vec::new();
+    for (name, deployment) in &*deployments {
+        let mut add = |path: &'static str, value: Option<Value>| {
+            additions.extend(value.map(|value| (name.clone(), path, value)));
+        };
+
+        let source = deployment.release.source.to_string();
+        if source == APP {
+            add("env.CASTRUM_SECRETS_DIGEST", secrets_digest(&deployment.release, deployments));
+            add("network", other_network(stack, add_ons).map(Value::from));
+        } else if WITHOUT_PASSWORD.contains(&source.as_str()) {
+            add("clients", clients(name, deployments));
+        }
+    }
+
+    for (name, path, value) in additions {
+        let deployment = deployments.get_mut(&name).expect("the name comes from the map");
+        set_value(&mut deployment.values, path, value);
+        deployment.desired.values = ValueDigests::of(&deployment.values);
+    }
+}
+
+/// The texts in the release's list `key`.
+fn listed<'a>(release: &'a Release, key: &str) -> Vec<&'a str> {
+    release
+        .values
+        .get(key)
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect()
+}
+
+/// A digest of the secrets of the releases in the app's `envFromSecrets`, so that a new password rolls its pods. Only
+/// releases in `needs` count, because another one could update its Secret after the restart.
+fn secrets_digest(app: &Release, deployments: &Deployments) -> Option<Value> {
+    let needed = listed(app, "envFromSecrets").into_iter().filter(|name| app.needs.contains(*name));
+    let digest_of = |source: &Deployment| {
+        let texts: Vec<_> = source.secrets.iter().chain(&source.checksum_key).collect();
+        Digest::of_json(&texts)
+    };
+
+    let digests: Vec<_> = needed.filter_map(|name| deployments.get(name)).map(digest_of).collect();
+    (!digests.is_empty()).then(|| Digest::of_json(&digests).short().into())
+}
+
+/// The releases, as `NAMESPACE/NAME`, that need `server` or read its Secret, and those that it lists itself.
+fn clients(server: &ReleaseName, deployments: &Deployments) -> Option<Value> {
+    let own = &deployments[server].release;
+    let mut clients: BTreeSet<_> = listed(own, "clients").into_iter().map(str::to_owned).collect();
+
+    for (name, Deployment { release, .. }) in deployments {
+        let reads_secret = release.namespace == own.namespace
+            && listed(release, "envFromSecrets").contains(&server.as_str());
+        if reads_secret || release.needs.contains(server) {
+            clients.insert(format!("{}/{name}", release.namespace));
+        }
+    }
+    (!clients.is_empty()).then(|| Value::from_iter(clients))
+}
+
+/// `None` if a `NetworkPolicy` can select the ingress like a pod, which needs the built-in ingress and pod network.
+fn other_network(stack: &Stack, add_ons: &BTreeMap<String, AddOn>) -> Option<&'static str> {
+    if !stack.runs(KubernetesComponent::IngressGateway) {
+        Some("other")
+    } else if stack.runs(KubernetesComponent::PolicyServer) {
+        None
+    } else if add_ons.contains_key("cilium") {
+        Some("cilium")
+    } else {
+        Some("other")
+    }
+}
