@@ -269,6 +269,21 @@ pub struct PreflightConfig {
 pub struct Alerts {
     pub webhook: Option<AlertTarget>,
     pub heartbeat: Option<AlertTarget>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub email: Option<AlertEmail>,
+}
+
+/// The blueprint's `alerts.email`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlertEmail {
+    pub to: String,
+    pub from: String,
+    /// The host of the SMTP server.
+    pub server: String,
+    pub port: u16,
+    pub user: Option<String>,
+    /// The reference to the password: `env:NAME` or `file:PATH`.
+    pub password: Option<String>,
 }
 
 impl Alerts {
@@ -276,7 +291,12 @@ impl Alerts {
         *self == Self::default()
     }
 
-    /// Each field with its key.
+    /// Whether the section names a receiver that people read.
+    pub fn has_receiver(&self) -> bool {
+        self.webhook.is_some() || self.email.is_some()
+    }
+
+    /// Each URL with its key.
     pub fn targets(&self) -> [(&'static str, Option<&AlertTarget>); 2] {
         [("webhook", self.webhook.as_ref()), ("heartbeat", self.heartbeat.as_ref())]
     }
@@ -292,6 +312,14 @@ pub enum AlertTarget {
 }
 
 impl AlertTarget {
+    /// `None` for a literal URL.
+    pub fn secret_reference(&self) -> Option<&String> {
+        match self {
+            Self::Url(_) => None,
+            Self::Secret(reference) => Some(reference),
+        }
+    }
+
     /// The text for plans and the state. A URL appears as its digest, because it may contain a token.
     pub fn redacted(&self) -> String {
         match self {

@@ -149,7 +149,10 @@
   terms: staging letsencrypt-staging
   hint: "for untrusted test certificates, write `server: https://acme-staging-v02.api.letsencrypt.org/directory`"
 - in: [the `alerts` section]
-  terms: email smtp pagerduty receivers
+  terms: slack mattermost discord teams telegram ntfy
+  hint: "write the service's URL in `webhook`; Castrum detects its format"
+- in: [the `alerts` section]
+  terms: pagerduty receivers
   hint: "configure other receivers in `stack.settings.alertmanager.receivers`"
 - in: [a release]
   terms: image

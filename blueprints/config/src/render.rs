@@ -912,7 +912,9 @@ mod tests {
     fn alerts_section_renders_with_urls_and_with_secrets() {
         let files = crate::stacks::files("kubernetes").unwrap();
         for target in [json!({ "url": "https://example.org" }), json!({ "secret": "env:URL" })] {
-            let alerts = serde_json::from_value(json!({ "webhook": target, "heartbeat": target })).unwrap();
+            let email = json!({ "to": "a@b.c", "from": "a@b.c", "server": "d", "port": 587 });
+            let section = json!({ "webhook": target, "heartbeat": target, "email": email });
+            let alerts = serde_json::from_value(section).unwrap();
             let blueprint = Blueprint { alerts, ..blueprint() };
             assert_eq!(renderer(&blueprint, &files).unwrap().check_templates(&blueprint), Ok(()));
         }

@@ -426,10 +426,13 @@ impl Component {
 
 impl Stack {
     /// Provides the template variables `backup`, `alerts` and `https`, and gives the secrets of those sections of the
-    /// blueprint to the components that use them.
+    /// blueprint to the components that use them. Disables the alert relay if it has no receiver.
     #[must_use]
-    pub fn with_sections(self, blueprint: &Blueprint) -> Self {
+    pub fn with_sections(mut self, blueprint: &Blueprint) -> Self {
         let Blueprint { backup, alerts, https, .. } = blueprint;
+        if self.kubernetes && !alerts.has_receiver() {
+            self.disable(&KubernetesComponent::AlertRelay.name());
+        }
         Self { backup: backup.clone(), alerts: alerts.clone(), https: https.clone(), ..self }
     }
 

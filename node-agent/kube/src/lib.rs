@@ -10,7 +10,7 @@ use anyhow::Result;
 use castrum_kube_control_plane::{apply, container_runtime, containers, drain, etcd, nodes, registration};
 use castrum_kube_ingress as ingress;
 use castrum_kube_network::{firewall, load_balancer, peers, pod_network, policy, probe, wireguard};
-use castrum_kube_observability::{aggregated_api, logs, metrics};
+use castrum_kube_observability::{aggregated_api, alerts, logs, metrics};
 use castrum_kube_registry as registry;
 use castrum_kube_runtime::{status, tls};
 use castrum_kube_storage::{backup, volumes};
@@ -23,6 +23,8 @@ const FAILURE: u8 = 2;
 #[derive(Parser)]
 #[command(version)]
 enum Role {
+    /// Deliver the notifications of Alertmanager to a chat and by e-mail
+    AlertRelay(alerts::Args),
     /// Keep the objects in a file applied, and delete those that the file no longer has
     Apply(apply::Args),
     /// Take, test and restore backups
@@ -101,6 +103,7 @@ enum Role {
 
 async fn run(role: Role) -> Result<()> {
     match role {
+        Role::AlertRelay(args) => alerts::run(args).await,
         Role::Apply(args) => apply::run(args).await,
         Role::Backup(command) => backup::run(command).await,
         Role::Check { file, after } => status::check(&file, &after).await,

@@ -20,13 +20,14 @@ use serde_json::Value;
 
 use super::fields::BLUEPRINT;
 use super::formats::{
-    age_seconds, gibibytes, lifetime_seconds, mebibytes, parse_chart, parse_secret, percentage, seconds,
+    StringFormat, age_seconds, gibibytes, lifetime_seconds, mebibytes, parse_chart, parse_secret, percentage,
+    seconds,
 };
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
-    Access, AlertTarget, Alerts, Autoscale, CustomCheck, Limits, PreflightConfig, SourceOverride,
+    Access, AlertEmail, AlertTarget, Alerts, Autoscale, CustomCheck, Limits, PreflightConfig, SourceOverride,
     StackConfig, StateBackendConfig,
 };
 use crate::host::HostConfig;
@@ -284,7 +285,27 @@ fn read_alerts(alerts: View<'_>) -> Alerts {
     let target = |text: String| {
         if parse_secret(&text).is_some() { AlertTarget::Secret(text) } else { AlertTarget::Url(text) }
     };
-    Alerts { webhook: alerts.owned("webhook").map(target), heartbeat: alerts.owned("heartbeat").map(target) }
+    Alerts {
+        webhook: alerts.owned("webhook").map(target),
+        heartbeat: alerts.owned("heartbeat").map(target),
+        email: read_alert_email(alerts.record("email")),
+    }
+}
+
+fn read_alert_email(email: View<'_>) -> Option<AlertEmail> {
+    let to = email.owned("to")?;
+    let user = email.owned("user");
+    // Most servers let a user send only from the user's own address.
+    let own_address = user.clone().filter(|user| StringFormat::Email.accepts(user));
+
+    Some(AlertEmail {
+        from: email.owned("from").or(own_address).unwrap_or_else(|| to.clone()),
+        to,
+        server: email.owned("server")?,
+        port: email.number("port")?.try_into().ok()?,
+        user,
+        password: email.owned("password"),
+    })
 }
 
 fn read_watch(watch: View<'_>) -> WatchPolicy {

@@ -8,7 +8,6 @@ use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 
 use super::{Component, Stack};
-use crate::blueprint::AlertTarget;
 
 /// A certificate authority. Its key is derived from the keyring and the authority's name.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -104,13 +103,7 @@ impl Stack {
         {
             references.insert("bucket".to_owned(), backup.credentials.clone());
         }
-        for (field, target) in self.alerts.targets() {
-            if let Some(AlertTarget::Secret(reference)) = target
-                && self.uses_alert_targets(name)
-            {
-                references.insert(format!("castrum-{field}"), reference.clone());
-            }
-        }
+        references.extend(self.alert_secrets(name));
         references
     }
 

@@ -19,6 +19,7 @@ use crate::blueprint::StackConfig;
 pub enum KubernetesComponent {
     AdminRouter,
     Alertmanager,
+    AlertRelay,
     Backup,
     CastrumKube,
     IngressGateway,

@@ -26,13 +26,17 @@ impl Stack {
         };
         let disabled = self.components.iter().filter(|(name, component)| is_disabled(name, component));
         for name in disabled.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            self.disabled.extend(self.components.remove_entry(&name));
-            self.waves.remove(&name);
-        }
-        for component in self.components.values_mut() {
-            component.requires.retain(|name| !self.disabled.contains_key(name));
+            self.disable(&name);
         }
         self
+    }
+
+    pub(super) fn disable(&mut self, name: &ComponentName) {
+        self.disabled.extend(self.components.remove_entry(name));
+        self.waves.remove(name);
+        for component in self.components.values_mut() {
+            component.requires.remove(name);
+        }
     }
 
     /// Whether WireGuard carries the traffic between nodes.

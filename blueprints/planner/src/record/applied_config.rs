@@ -250,6 +250,7 @@ fn inputs(
         for (field, target) in stack.alerts.targets() {
             inputs.insert(format!("alerts.{field}"), json!(target.map(AlertTarget::redacted)));
         }
+        inputs.insert("alerts.email".to_owned(), json!(stack.alerts.email));
     }
 
     if read.contains("https") {

@@ -40,7 +40,7 @@ macro_rules! adapters {
 }
 
 adapters!(backup: BackupSettings);
-adapters!(blueprint: Access, AlertTarget, Alerts, Autoscale, Blueprint, CustomCheck, Group, Limits);
+adapters!(blueprint: Access, AlertEmail, AlertTarget, Alerts, Autoscale, Blueprint, CustomCheck, Group, Limits);
 adapters!(blueprint: ObjectStoreKind, PreflightConfig, Site, SourceOverride, StackConfig, StateBackendConfig);
 adapters!(document: Variable);
 adapters!(https: Https);
@@ -349,6 +349,20 @@ struct Alerts {
     webhook: Option<blueprint::AlertTarget>,
     #[serde_as(as = "Option<AlertTarget>")]
     heartbeat: Option<blueprint::AlertTarget>,
+    #[serde_as(as = "Option<AlertEmail>")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    email: Option<blueprint::AlertEmail>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "blueprint::AlertEmail")]
+struct AlertEmail {
+    to: String,
+    from: String,
+    server: String,
+    port: u16,
+    user: Option<String>,
+    password: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //! The two programs run in different versions during an upgrade, so keys and serialized forms must stay compatible.
 
 pub mod access_rules;
+pub mod alerts;
 pub mod backups;
 pub mod claims;
 pub mod faults;

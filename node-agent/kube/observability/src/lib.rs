@@ -1,6 +1,7 @@
-//! The roles that export metrics, store logs, and serve both through the API server.
+//! The roles that export metrics, store logs, serve both through the API server, and deliver alerts.
 
 pub mod aggregated_api;
+pub mod alerts;
 pub mod logs;
 pub mod metrics;
 

@@ -17,7 +17,7 @@ requirements: {cpus: 0.05, memoryMiB: 48}
 settings:
   enabled: {description: Whether alerts are sent., type: boolean, default: true}
   receivers:
-    description: Alertmanager's `receivers`, for services that `alerts.webhook` does not cover. Settings are stored in the state, so use `secrets` and the `*_file` fields for passwords.
+    description: Alertmanager's `receivers`, for services that the `alerts` section does not cover. Settings are stored in the state, so use `secrets` and the `*_file` fields for passwords.
     default: [{name: default}]
     schema:
       type: array
