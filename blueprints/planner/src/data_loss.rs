@@ -20,7 +20,7 @@ pub struct DeletedClaim {
     pub cause: String,
 }
 
-/// A `PersistentVolume` whose data is still wanted.
+/// A `PersistentVolume` whose data is still wanted, or a directory of a node in which a pod keeps data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObservedVolume {
     pub name: String,
@@ -36,11 +36,30 @@ pub struct ObservedVolume {
     /// If the claim is deleted, the nodes whose pods still use it. The claim disappears when these pods stop.
     #[serde(default)]
     pub deleted_claim_users: BTreeSet<NodeName>,
+    /// The path of such a directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_path: Option<String>,
 }
 
 impl ObservedVolume {
+    pub fn host_path(node: NodeName, path: &str) -> Self {
+        Self {
+            name: format!("{node}:{path}"),
+            claim: None,
+            node: Some(node),
+            disk: Disk::Unknown,
+            replicated_by: None,
+            is_retained: true,
+            deleted_claim_users: BTreeSet::new(),
+            host_path: Some(path.to_owned()),
+        }
+    }
+
     /// The name under which a plan lists the volume.
     pub fn data(&self) -> Data {
+        if let Some((node, path)) = self.node.clone().zip(self.host_path.clone()) {
+            return Data::HostPath { node, path };
+        }
         self.claim.clone().map_or_else(|| Data::Volume { name: self.name.clone() }, Data::Claim)
     }
 }
@@ -63,6 +82,9 @@ pub enum Data {
     /// A `PersistentVolume` without a claim.
     #[display("the retained volume {name}")]
     Volume { name: String },
+    /// A directory of a node, which a pod or a `PersistentVolume` names.
+    #[display("the hostPath {path} on {node}")]
+    HostPath { node: NodeName, path: String },
     #[display("the data disk {}", resource.name)]
     DataDisk { resource: ResourcePath },
     /// A field, such as `.spec.size`, of the custom resources with the CRD `resource`.
@@ -119,9 +141,14 @@ impl DataLossPlan {
         due.map(|planned| &planned.claim)
     }
 
-    /// A claim also stands for its volume, which a run that deletes the claim may leave behind.
+    /// A claim also stands for its volume, which a run that deletes the claim may leave behind. A `hostPath` stands for that
+    /// path on all nodes, because a drain sends its pod to the next one.
     pub fn names(&self, data: &Data) -> bool {
-        self.losses.iter().any(|loss| loss.data == *data)
+        let covers = |loss: &DataLoss| match (&loss.data, data) {
+            (Data::HostPath { path, .. }, Data::HostPath { path: other, .. }) => path == other,
+            (named, _) => named == data,
+        };
+        self.losses.iter().any(covers)
             || matches!(data, Data::Volume { name } if self.claimed_volumes.contains(name))
     }
 }

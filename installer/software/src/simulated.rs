@@ -112,6 +112,7 @@ impl Installer for SimulatedInstaller {
                 replicated_by: None,
                 is_retained: false,
                 deleted_claim_users: BTreeSet::new(),
+                host_path: None,
             });
         }
         state.releases.insert(name, deployment.desired.clone());

@@ -7,7 +7,7 @@ use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, Role};
 use castrum_model::resource::{ExistingMachine, ListedHost, UnobservedSite};
 use castrum_model::status::Phase;
-use castrum_planner::data_loss::{Disk, ObservedVolume, has_vanished, lost_with_resources};
+use castrum_planner::data_loss::{DataLossPlan, Disk, ObservedVolume, has_vanished, lost_with_resources};
 use castrum_planner::forecast::forecast;
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::{DecommissionStage, FailedAttempt, Observed};
@@ -479,6 +479,7 @@ fn volume_vanishes_with_its_machine_only_if_the_site_was_observed() {
         replicated_by: None,
         is_retained: false,
         deleted_claim_users: BTreeSet::new(),
+        host_path: None,
     };
     assert!(!has_vanished(&volume, &observed));
 
@@ -488,6 +489,19 @@ fn volume_vanishes_with_its_machine_only_if_the_site_was_observed() {
     let site = machine("agents-1").site;
     observed.unobserved.push(UnobservedSite { site, kind: None, reason: "timeout".to_owned() });
     assert!(!has_vanished(&volume, &observed));
+}
+
+#[test]
+fn host_path_is_lost_with_its_machine_and_the_approval_follows_its_pod() {
+    let fixture = PlanFixture::converged(&small(1));
+    let on = |node: &str| ObservedVolume::host_path(machine(node).node().expect("a node"), "/srv/files");
+    let volumes = [on("agents-1"), on("agents-2")];
+    let removals = BTreeSet::from([machine("agents-1")]);
+
+    let losses = lost_with_resources(&fixture.desired, &fixture.observed, &removals, Some(&volumes));
+    let named: Vec<_> = losses.iter().map(ToString::to_string).collect();
+    assert_eq!(named, ["the hostPath /srv/files on agents-1: the machine of agents-1 is deleted"]);
+    assert!(DataLossPlan { losses, ..DataLossPlan::default() }.names(&volumes[1].data()));
 }
 
 #[test]

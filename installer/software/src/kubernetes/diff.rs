@@ -16,6 +16,7 @@ use super::history::RELEASE_NAME_ANNOTATION;
 use super::manifest::{annotation, display_name, name_of, namespace_of, string};
 use super::ownership::{HELM, Owner, has_client_side_fields, without_fields_of};
 use super::releases::Revision;
+use super::static_volumes;
 use crate::post_render::POLICY;
 use crate::secrets::KnownSecrets;
 use crate::{Deployment, Error};
@@ -181,9 +182,12 @@ impl Comparison<'_> {
 
     pub async fn deletions(&self) -> Result<Vec<ObjectChange>, Error> {
         let Some(revision) = self.revision else { return Ok(Vec::new()) };
-        let handed_over = revision.handed_over(self.client).await?;
+        let mut staying = revision.handed_over(self.client).await?;
+        let mut bound = static_volumes::bound(self.client, revision).await?;
+        bound.retain(|volume| !self.change.volumes.contains(&volume.claim));
+        staying.extend(bound.into_iter().map(|volume| volume.object));
 
-        let owned = revision.objects.iter().filter(|object| !handed_over.contains(object));
+        let owned = revision.objects.iter().filter(|object| !staying.contains(object));
         Ok(deletions_between(owned, self.next, &self.change.namespace))
     }
 

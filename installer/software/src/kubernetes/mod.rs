@@ -17,6 +17,7 @@ mod growth;
 mod guard;
 pub mod health;
 mod history;
+mod host_paths;
 mod hosts;
 pub mod inventory;
 mod jobs;
@@ -36,6 +37,7 @@ mod rejections;
 mod releases;
 pub mod removed_apis;
 pub mod scope;
+mod static_volumes;
 mod summary;
 pub mod volume_moves;
 mod volumes;
@@ -212,9 +214,15 @@ impl Kubernetes {
             diff::revert_edits(&self.client, change, deployment, &next).await?;
         }
 
-        // Helm explains why a chart does not render.
+        let bound = static_volumes::bound(&self.client, &revision).await?;
         let has_claims = revision.objects.iter().any(|object| !growth::claims_in(object).is_empty());
-        if has_claims && let Ok(next) = self.render(change, deployment).await {
+        // Helm explains why a chart does not render.
+        if (has_claims || !bound.is_empty())
+            && let Ok(next) = self.render(change, deployment).await
+        {
+            let mut dropped: Vec<_> = bound.into_iter().map(|volume| volume.object).collect();
+            dropped.retain(|volume| diff::find(&next, volume, &change.namespace).is_none());
+            revision.orphan(&self.client, &dropped).await?;
             growth::grow(&self.client, &mut revision, &next).await?;
         }
         Ok(())
@@ -578,8 +586,12 @@ impl Installer for Kubernetes {
     async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
         let history = self.trusted_history(change).await?;
         let mut revisions = Vec::from_iter(Revision::read(&self.client, history).await?);
+        let mut bound = Vec::new();
         if let Some(revision) = revisions.first_mut() {
             let mut kept = revision.handed_over(&self.client).await?;
+            bound = static_volumes::bound(&self.client, revision).await?;
+            bound.retain(|volume| !kept.contains(&volume.object));
+            kept.extend(bound.iter().map(|volume| volume.object.clone()));
             if !delete_volumes {
                 kept.extend(revision.secrets_for_volumes());
             }
@@ -613,7 +625,7 @@ impl Installer for Kubernetes {
                 self.client.within::<ClaimMeta>(&volume.namespace).remove(&volume.name).await?;
             }
         }
-        Ok(())
+        static_volumes::delete_unclaimed(&self.client, &bound).await
     }
 
     async fn volumes(&self) -> Result<Vec<ObservedVolume>, Error> {
@@ -664,9 +676,16 @@ impl Installer for Kubernetes {
         let affected = [revision.hooks(), revision.objects.clone()].concat();
         review.summary = summary::summarize(Some(discovery), &change.namespace, &affected).await;
 
-        let kept = if delete_volumes { Vec::new() } else { revision.secrets_for_volumes() };
+        let mut kept = if delete_volumes { Vec::new() } else { revision.secrets_for_volumes() };
         for name in kept.iter().map(display_name) {
             review.warnings.push(format!("{name} stays, because it may have the password for a kept volume"));
+        }
+        for volume in static_volumes::bound(client, &revision).await? {
+            if !(delete_volumes && change.volumes.contains(&volume.claim)) {
+                let name = display_name(&volume.object);
+                review.warnings.push(format!("{name} stays for as long as its claim {}", volume.claim));
+                kept.push(volume.object);
+            }
         }
 
         let comparison = Comparison { client, discovery, change, revision: Some(&revision), next: &kept };

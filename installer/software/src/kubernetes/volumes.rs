@@ -11,13 +11,14 @@ use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{Disk, ObservedVolume};
 use castrum_provider::poll::Poller;
 use futures_util::future::try_join3;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use kube::api::ListParams;
 use kube::{Client, ResourceExt};
 use serde_json::{Value, json};
 
-use super::claim_access;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::poll::POLL_INTERVAL;
+use super::{claim_access, host_paths};
 use crate::Error;
 
 /// Marks a volume whose reclaim policy was `Delete`, so that a later run can restore that.
@@ -45,13 +46,20 @@ pub async fn observe(client: &Client) -> Result<Vec<ObservedVolume>, Error> {
     )
     .await?;
     let in_use = deleted_claims_in_use(client, &claims).await?;
+    let trim = |pod: &mut Pod| {
+        pod.metadata.managed_fields = None;
+        pod.status = None;
+    };
+    let pods = client.all::<Pod>().list_trimmed(ListParams::default(), trim).await?;
+    let directories = host_paths::observe(&volumes, &pods, &nodes);
 
     let nodes = nodes
         .iter()
         .filter_map(|node| Some((node.name_any(), node.label(NODE_LABEL)?.parse().ok()?)))
         .collect();
     let claims = claims.iter().filter_map(|claim| Some((claim.metadata.uid.as_deref()?, claim))).collect();
-    Ok(volumes.iter().filter_map(|volume| observed(volume, &claims, &in_use, &nodes)).collect())
+    let wanted = volumes.iter().filter_map(|volume| observed(volume, &claims, &in_use, &nodes));
+    Ok(wanted.chain(directories).collect())
 }
 
 /// The deleted claims whose data a pod still works with, by UID, each with the Nodes of these pods. They disappear when
@@ -82,7 +90,9 @@ fn observed(
     let users = deleted_in_use.get(uid);
 
     let is_kept = spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain");
-    let is_temporary = claim.is_none_or(|claim| is_ending(claim) && users.is_none());
+    // A volume from the trash waits for its next claim.
+    let is_reserved = uid.is_empty();
+    let is_temporary = !is_reserved && claim.is_none_or(|claim| is_ending(claim) && users.is_none());
     let is_scratch = spec.claim_ref.as_ref()?.namespace.as_deref() == Some(VERIFY_NAMESPACE);
     if is_scratch || (is_temporary && !is_kept) {
         return None;
@@ -93,7 +103,7 @@ fn observed(
     Some(ObservedVolume {
         name: volume.name_any(),
         claim: claim.map(claim_name),
-        node: by_label.or_else(|| node_by_affinity(spec, nodes)),
+        node: by_label.or_else(|| host_paths::pinned_nodes(spec).find_map(|name| nodes.get(name).cloned())),
         disk: match volume.annotation(DISK_ANNOTATION) {
             Some("root") => Disk::Root,
             Some("data") => Disk::Data,
@@ -106,17 +116,7 @@ fn observed(
             .flatten()
             .filter_map(|name| nodes.get(name).cloned())
             .collect(),
-    })
-}
-
-/// Other provisioners of local volumes name the Node in the affinity, each under its own key.
-fn node_by_affinity(spec: &PersistentVolumeSpec, nodes: &BTreeMap<String, NodeName>) -> Option<NodeName> {
-    let terms = spec.node_affinity.as_ref()?.required.as_ref()?.node_selector_terms.iter();
-    let mut requirements =
-        terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields)).flatten();
-    requirements.find_map(|requirement| match requirement.values.as_deref()? {
-        [name] => nodes.get(name).cloned(),
-        _ => None,
+        host_path: None,
     })
 }
 
