@@ -31,6 +31,8 @@ pub const CHART: Limit = Limit { bytes: 100 * MIB };
 pub const STATE: Limit = Limit { bytes: 64 * MIB };
 /// A chart repository's `index.yaml`.
 pub const INDEX: Limit = Limit { bytes: 200 * MIB };
+/// The memory of one run of Helm, Kustomize or SOPS.
+pub const PROGRAM_MEMORY: Limit = Limit { bytes: 4 * GIB };
 /// A downloaded package, program or archive.
 pub const DOWNLOAD: Limit = Limit { bytes: 8 * GIB };
 /// The names and other headers in the archive of a container image.

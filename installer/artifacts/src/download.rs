@@ -54,6 +54,9 @@ impl Downloader {
         let downloaded = attempt.retry(RETRY_DELAYS.into_iter()).when(Error::is_transient).await;
 
         downloaded.map_err(|error| match error {
+            Error::TooLarge(limit) => {
+                ArtifactError::TooLarge { name: file_name(url).to_owned(), host: host(url), limit }
+            }
             Error::Write(source) => ArtifactError::file("write", to)(source),
             Error::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => not_on_server(url),
             Error::Status(StatusCode::UNAUTHORIZED) if own_login.is_none() => {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use castrum_input::Limit;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::ACCEPT_EXPIRED_LISTS;
 
@@ -26,6 +27,8 @@ pub enum ArtifactError {
         /// For a `file://` URL, the shortest part of its path that does not exist.
         missing: Option<PathBuf>,
     },
+    #[error("`{name}` on {host} is larger than the limit of {limit}")]
+    TooLarge { name: String, host: String, limit: Limit },
     #[error("`{name}` does not contain {expected}")]
     UnexpectedContent { name: String, expected: String },
     #[error("no Debian mirror is set, and this machine has no apt package lists of Debian")]

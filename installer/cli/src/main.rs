@@ -18,13 +18,7 @@ fn main() -> ExitCode {
 }
 
 fn filter_for_helm() -> ExitCode {
-    let filter = || {
-        let mut manifests = io::read_to_string(io::stdin())?;
-        if let Ok(key) = std::env::var(checksums::KEY_VARIABLE) {
-            manifests = checksums::with_key(&manifests, &key);
-        }
-        io::stdout().write_all(post_render::keep_data(&manifests).map_err(io::Error::other)?.as_bytes())
-    };
+    let filter = || io::stdout().write_all(post_render::filter(io::stdin())?.as_bytes());
     if let Err(error) = filter() {
         let _ = writeln!(io::stderr(), "{error}");
         return ExitCode::FAILURE;

@@ -1,13 +1,15 @@
 //! Helm charts in memory, and the optional `castrum.yaml` that makes a chart a package.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Component, Path};
 
 use castrum_config::software::{Release, SecretSource};
 use castrum_config::stack::ServicePort;
 use castrum_config::value_path::{Segment, segments};
+use castrum_input::in_file;
+use castrum_input::limits::{CHART, VALUES};
 use castrum_kube_api::https::unsupported_name;
 use castrum_model::names::{Digest, ReleaseName, Role};
 use castrum_model::settings::Settings;
@@ -16,13 +18,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::Error;
+use crate::expansion::{check_chart, is_chart_data};
 use crate::recipe::ImageRecipe;
+use crate::{Error, ErrorKind};
 
 static CATALOG: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../blueprints/catalog");
 
-/// Helm's own limit on an unpacked chart, in bytes.
-const MAX_CHART_BYTES: u64 = 100 << 20;
 /// How deep packed subcharts may be nested. An archive can contain itself.
 const MAX_SUBCHART_DEPTH: u32 = 16;
 
@@ -150,12 +151,17 @@ impl Chart {
 
     /// Reads a chart directory, or an archive from `helm package`.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let files =
-            if path.is_dir() { read_directory(path) } else { File::open(path).and_then(read_archive) };
         let origin = path.display().to_string();
-        let unreadable =
-            |error| Error::other(format!("cannot read the chart `{origin}`: {error}")).hint(NOT_A_CHART);
-        Self::new(&origin, files.map_err(unreadable)?)
+        let files = read_files(path).map_err(|error| {
+            let text = format!("cannot read the chart `{origin}`: {error}");
+            if error.kind() == io::ErrorKind::FileTooLarge {
+                Error::new(ErrorKind::Refused, text)
+                    .hint("remove the files and values that the chart does not need")
+            } else {
+                Error::other(text).hint(NOT_A_CHART)
+            }
+        })?;
+        Self::new(&origin, files)
     }
 
     /// The digest of all paths and contents.
@@ -309,44 +315,33 @@ fn relative(path: &Path, root: &Path) -> String {
     path.trim_prefix(root).to_string_lossy().into_owned()
 }
 
-pub(crate) fn read_file_or_directory(path: &Path) -> io::Result<Files> {
-    let metadata = fs::metadata(path)?;
-    if !metadata.is_file() {
-        return read_directory(path);
-    }
+/// Decodes the chart's values and metadata, and measures them before anything parses them.
+fn read_files(path: &Path) -> io::Result<Files> {
+    let mut files = if path.is_dir() {
+        CHART.read_directory(path, |path, metadata| {
+            metadata.is_file() || is_visible_directory(path, metadata) || path.ends_with("values.yaml")
+        })?
+    } else {
+        read_archive(castrum_input::open(path)?)?
+    };
 
-    check_size(metadata.len())?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    Ok(Files::from([(name, fs::read(path)?)]))
+    for (path, content) in files.iter_mut().filter(|(path, _)| is_chart_data(path)) {
+        *content =
+            VALUES.decode_owned(std::mem::take(content)).map_err(|error| in_file(path, &error))?.into_bytes();
+    }
+    check_chart(&files).map(|()| files)
 }
 
-/// Follows symbolic links, as Helm does, and skips hidden directories such as `.git`.
-fn read_directory(root: &Path) -> io::Result<Files> {
-    let mut files = Files::new();
-    let mut dirs = vec![root.to_owned()];
-    let mut size = 0;
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            let path = entry.path();
-            let metadata = fs::metadata(entry.path())?;
-            if metadata.is_file() {
-                size += metadata.len();
-                check_size(size)?;
-                files.insert(relative(&path, root), fs::read(&path)?);
-            } else if metadata.is_dir() && !entry.file_name().to_string_lossy().starts_with('.') {
-                dirs.push(path);
-            }
-        }
-    }
-    Ok(files)
+/// Hidden directories such as `.git` belong to no release.
+pub(crate) fn is_visible_directory(path: &Path, metadata: &fs::Metadata) -> bool {
+    metadata.is_dir() && !path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
 fn read_archive(archive: impl io::Read) -> io::Result<Files> {
     // The limit covers the headers too, because the `tar` crate reads a long name of any size into memory.
-    let mut tar = flate2::read::GzDecoder::new(archive).take(MAX_CHART_BYTES + 1);
+    let mut tar = flate2::read::GzDecoder::new(archive).take(CHART.bytes + 1);
     let files = read_tar(&mut tar);
-    check_size(MAX_CHART_BYTES + 1 - tar.limit())?;
+    CHART.check(CHART.bytes + 1 - tar.limit())?;
     files
 }
 
@@ -362,7 +357,11 @@ fn read_tar(tar: impl io::Read) -> io::Result<Files> {
         let Some(inner) = below_top_directory(&path) else {
             return Err(io::Error::other(format!("the entry `{}` is outside the chart", path.display())));
         };
-        entry.read_to_end(files.entry(inner).or_default())?;
+
+        CHART.check(entry.size())?;
+        let content = files.entry(inner).or_default();
+        content.reserve(usize::try_from(entry.size()).unwrap_or_default());
+        entry.read_to_end(content)?;
     }
     Ok(files)
 }
@@ -370,13 +369,6 @@ fn read_tar(tar: impl io::Read) -> io::Result<Files> {
 fn below_top_directory(path: &Path) -> Option<String> {
     let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
     is_plain.then_some(path.to_str()?.split_once('/')?.1.trim_start_matches('/').to_owned())
-}
-
-fn check_size(bytes: u64) -> io::Result<()> {
-    if bytes > MAX_CHART_BYTES {
-        return Err(io::Error::other(format!("it is larger than {} MiB", MAX_CHART_BYTES >> 20)));
-    }
-    Ok(())
 }
 
 /// The recipes that apply to a release's values, except those for which the blueprint names its own image.
@@ -429,7 +421,7 @@ fn unpack_nested(files: Files, depth: u32, size: &mut u64) -> io::Result<Files> 
         };
         let inner = read_archive(content.as_slice())?;
         *size += inner.iter().map(|(name, content)| (name.len() + content.len()) as u64).sum::<u64>();
-        check_size(*size)?;
+        CHART.check(*size)?;
         let inner = unpack_nested(inner, depth + 1, size)?;
         unpacked.extend(inner.into_iter().map(|(name, content)| (format!("{stem}/{name}"), content)));
     }
@@ -527,13 +519,13 @@ mod tests {
         let gzip = flate2::write::GzEncoder::new(file.as_file(), flate2::Compression::fast());
         let mut builder = tar::Builder::new(gzip);
         let mut header = tar::Header::new_gnu();
-        header.set_size(MAX_CHART_BYTES);
-        builder.append_data(&mut header, "a/zeros", io::repeat(0).take(MAX_CHART_BYTES)).unwrap();
+        header.set_size(CHART.bytes);
+        builder.append_data(&mut header, "a/zeros", io::repeat(0).take(CHART.bytes)).unwrap();
         builder.into_inner().unwrap().finish().unwrap();
 
         assert_eq!(
             read_archive(file.reopen().unwrap()).unwrap_err().to_string(),
-            "it is larger than 100 MiB"
+            "it is larger than the limit of 100 MiB"
         );
     }
 

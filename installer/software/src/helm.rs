@@ -1,13 +1,14 @@
 //! Runs the `helm` program on this machine.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Seek as _, Write as _};
+use std::io::{self, Read as _, Seek as _};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use castrum_artifacts::{Cache, OperatorPlatform, Tool, conda_program};
+use castrum_artifacts::{ArtifactError, Cache, OperatorPlatform, Tool, conda_program};
 use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::CondaPackage;
+use castrum_input::limits::PROGRAM_MEMORY;
 use castrum_state::text::clean;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use crate::chart::Chart;
+use crate::process::{limit_memory, memory_file};
 use crate::{Error, ErrorKind, post_render};
 
 /// The name of the Helm plugin that runs [`post_render`].
@@ -65,6 +67,13 @@ pub(crate) fn with_cause(error: &dyn std::error::Error) -> Error {
     Error { causes: error.lines().into_iter().map(str::to_owned).collect(), ..error }
 }
 
+/// Unlike an unreachable server, a file that is too large also fails `validate`.
+pub(crate) fn download_error(error: &ArtifactError) -> Error {
+    let kind =
+        if matches!(error, ArtifactError::TooLarge { .. }) { ErrorKind::Refused } else { ErrorKind::Other };
+    Error { kind, ..with_cause(error) }
+}
+
 /// A chart that is written to a temporary directory for Helm.
 pub struct StagedChart(TempDir);
 
@@ -110,7 +119,12 @@ impl StagedChart {
             .arg(self.path())
             .args(["--values=-", "--post-renderer", POST_RENDERER])
             .env("HELM_PLUGINS", self.plugins());
-        run(command, json!(values).to_string().as_bytes()).await
+        let output = run(command, json!(values).to_string().as_bytes()).await;
+
+        let report = self.plugins().join(POST_RENDERER).join(post_render::ERROR_FILE);
+        let Ok(cause) = fs::read_to_string(&report) else { return output };
+        fs::remove_file(report).map_err(cannot_run)?;
+        Err(Error { causes: vec![clean(&cause)], ..Error::other("cannot use the output of the chart") })
     }
 }
 
@@ -142,17 +156,6 @@ pub fn inherited_path(file: &File) -> String {
     format!("/dev/fd/{}", file.as_raw_fd())
 }
 
-/// A file without a name. Only Linux keeps it off the disk.
-fn memory_file(content: &[u8]) -> io::Result<File> {
-    #[cfg(target_os = "linux")]
-    let mut file = File::from(rustix::fs::memfd_create("castrum", rustix::fs::MemfdFlags::CLOEXEC)?);
-    #[cfg(not(target_os = "linux"))]
-    let mut file = tempfile::tempfile()?;
-    file.write_all(content)?;
-    file.rewind()?;
-    Ok(file)
-}
-
 /// Runs Helm with `input`, and returns its output. The causes of an error are the lines of Helm's error.
 ///
 /// Helm has its own process group and no pipes, so it finishes the operation even if Castrum is killed. If the future
@@ -162,7 +165,11 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
         let mut stdout = memory_file(&[])?;
         let mut stderr = memory_file(&[])?;
         command.stdin(memory_file(input)?).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-        let status = StopOnDrop(command.process_group(0).spawn()?).0.wait().await?;
+        let mut child = StopOnDrop(command.process_group(0).spawn()?);
+        if let Some(id) = child.0.id() {
+            limit_memory(id);
+        }
+        let status = child.0.wait().await?;
 
         let file = if status.success() { &mut stdout } else { &mut stderr };
         let mut bytes = Vec::new();
@@ -173,6 +180,12 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
     let (status, output) = run.await.map_err(cannot_run)?;
     if status.success() {
         return Ok(output);
+    }
+
+    // Go's runtime prints this line, and then the stack of each thread.
+    if output.lines().any(|line| line.starts_with("fatal error: ") && line.contains("out of memory")) {
+        let cause = format!("it ran out of memory, of which it may use at most {PROGRAM_MEMORY}");
+        return Err(Error { causes: vec![cause], ..Error::other("Helm failed") });
     }
 
     let output = output.find("Error: ").map_or(output.as_str(), |at| &output[at + "Error: ".len()..]);

@@ -1,7 +1,7 @@
 //! Builds a Kustomize directory with `kubectl kustomize`.
 
+use std::io;
 use std::path::Path;
-use std::process::Stdio;
 
 use castrum_artifacts::{Cache, Tool};
 use castrum_config::blueprint::StackConfig;
@@ -9,9 +9,9 @@ use castrum_config::stack::CondaPackage;
 use castrum_state::text::clean;
 
 use crate::chart::Chart;
-use crate::{Error, ErrorKind, helm, manifests};
+use crate::{Error, ErrorKind, expansion, helm, manifests, process};
 
-const FILE_NAMES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
+pub(crate) const FILE_NAMES: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
 /// It does not follow the cluster's version, so that an upgrade of Kubernetes changes no release.
 const KUBECTL_VERSION: &str = "1.34.3";
 
@@ -34,23 +34,28 @@ pub(crate) fn directory(path: &Path) -> Option<&Path> {
 
 /// Returns a chart that installs the built objects. Downloads kubectl on first use.
 pub(crate) async fn build(dir: &Path, cache: &Cache, stack: &StackConfig) -> Result<Chart, Error> {
-    let program = helm::install(Tool::Kubectl, KUBECTL_VERSION, &package(), cache, stack).await?;
-    let mut command = helm::command(&program);
-    command.arg("kustomize").arg(dir).stdin(Stdio::null()).kill_on_drop(true);
-    let output =
-        command.output().await.map_err(|error| Error::other(format!("cannot run kubectl: {error}")))?;
-
-    let built = if output.status.success() {
-        manifests::from_kustomize(&String::from_utf8_lossy(&output.stdout))
-    } else {
-        Err(failure(&String::from_utf8_lossy(&output.stderr)))
-    };
-    built.map_err(|error| Error {
+    let cannot_build = |error: Error| Error {
         kind: ErrorKind::Template,
         message: format!("cannot build the kustomization in `{}`", dir.display()),
         causes: vec![error.message],
         hints: error.hints,
-    })
+    };
+    expansion::check_kustomization(dir).map_err(|error| cannot_build(Error::other(error.to_string())))?;
+
+    let program = helm::install(Tool::Kubectl, KUBECTL_VERSION, &package(), cache, stack).await?;
+    let mut command = helm::command(&program).into_std();
+    command.arg("kustomize").arg(dir);
+    let output = tokio::task::spawn_blocking(move || process::manifests_from(command)).await;
+
+    let built = match output.unwrap_or_else(|error| Err(error.into())) {
+        Ok(output) if output.status.success() => {
+            manifests::from_kustomize(&String::from_utf8_lossy(&output.stdout))
+        }
+        Ok(output) => Err(failure(&String::from_utf8_lossy(&output.stderr))),
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => Err(Error::other(error.to_string())),
+        Err(error) => return Err(Error::other(format!("cannot run kubectl: {error}"))),
+    };
+    built.map_err(cannot_build)
 }
 
 fn failure(log: &str) -> Error {

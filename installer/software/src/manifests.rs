@@ -3,50 +3,62 @@
 //! The chart is written to a disk, and its digest to the lock file. So it has only the ciphertext of an encrypted file, whose
 //! objects reach Helm as values.
 
+use std::io;
 use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_config::hints;
+use castrum_input::limits::MANIFESTS;
+use castrum_input::{YamlBudget, in_file};
 use castrum_planner::diff::scalars;
 use serde_json::{Map, Value};
 
-use crate::chart::{Chart, Files, documents, kind_of, parse_document, read_file_or_directory};
+use crate::chart::{Chart, Files, documents, is_visible_directory, kind_of, parse_document};
 use crate::kubernetes::manifest::{display_name, string};
 use crate::sops::{self, Mac, Plaintexts};
-use crate::{Error, kustomize};
+use crate::{Error, ErrorKind, kustomize};
 
 /// The chart's directory for encrypted files.
 const ENCRYPTED_FILES: &str = "encrypted/";
 /// The chart's directory for encrypted objects from Kustomize. It edits and reorders their fields, which invalidates their MAC.
 const ENCRYPTED_OBJECTS: &str = "encrypted-objects/";
 
+const OBJECTS_HINT: &str =
+    "add the missing key; a YAML or JSON file with other content belongs in another directory";
+
 /// Reads a YAML or JSON file, or those of a directory.
 pub(crate) fn read(location: &Path) -> Result<Chart, Error> {
     let origin = location.display().to_string();
     let failed = |cause: String| Error::other(format!("cannot read the manifests in `{origin}`: {cause}"));
-    let is_manifest =
-        |path: &str| path.rsplit_once('.').is_some_and(|(_, end)| matches!(end, "yaml" | "yml" | "json"));
 
-    let mut found = read_file_or_directory(location).map_err(|error| failed(error.to_string()))?;
+    let found = read_files(location).map_err(|error| failed(error.to_string()))?;
     if let Some(path) = found.keys().find(|path| kustomize::is_kustomization_file(Path::new(path))) {
         return Err(failed(format!("it has `{path}`, but no kustomization of its own")).hint(
             "name the directory of one overlay, or add a `kustomization.yaml` that lists the resources",
         ));
     }
-    found.retain(|path, _| is_manifest(path) && !Path::new(path).ends_with(".sops.yaml"));
     if found.is_empty() {
         return Err(failed("there is no `.yaml`, `.yml` or `.json` file".to_owned()));
     }
 
-    let mut files = Files::new();
+    // All files are measured before any is parsed.
+    let mut budget = YamlBudget::new(MANIFESTS);
+    let mut texts = Vec::new();
     for (path, content) in found {
-        let text = String::from_utf8_lossy(&content);
+        let text = measured_text(content, &mut budget)
+            .map_err(|error| failed(in_file(&path, &error).to_string()))?;
+        texts.push((path, text));
+    }
+
+    let mut files = Files::new();
+    for (path, text) in texts {
         if let Some(hint) = hints::lookup("a manifest file", &path)
             && documents(&text).all(|document| kind_of(document).is_none())
         {
             return Err(failed(format!("`{path}` has no Kubernetes objects")).hint(hint));
         }
+        check_objects(&text).map_err(|cause| failed(format!("`{path}`: {cause}")).hint(OBJECTS_HINT))?;
 
         let is_encrypted = |document| parse_document(document).is_ok_and(|object| needs_decryption(&object));
         if sops::has_ciphertext(&text) && documents(&text).any(is_encrypted) {
@@ -61,6 +73,50 @@ pub(crate) fn read(location: &Path) -> Result<Chart, Error> {
     into_chart(files)
 }
 
+/// The manifests and kustomizations at `location`, which is a file or a directory.
+fn read_files(location: &Path) -> io::Result<Files> {
+    let is_wanted = |path: &Path| {
+        let is_manifest = path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json");
+        (is_manifest && !path.ends_with(".sops.yaml")) || kustomize::is_kustomization_file(path)
+    };
+    if location.metadata()?.is_dir() {
+        return MANIFESTS.read_directory(location, |path, metadata| {
+            if metadata.is_dir() { is_visible_directory(path, metadata) } else { is_wanted(path) }
+        });
+    }
+
+    let mut files = Files::new();
+    if is_wanted(location) {
+        files.insert(
+            location.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+            MANIFESTS.read(location)?,
+        );
+    }
+    Ok(files)
+}
+
+/// Fails unless `content` is YAML that fits into `budget`.
+fn measured_text(content: Vec<u8>, budget: &mut YamlBudget) -> io::Result<String> {
+    let text = MANIFESTS.decode_owned(content)?;
+    budget.add(&text).map(|()| text)
+}
+
+/// Fails at the first document that is neither empty nor a Kubernetes object.
+fn check_objects(text: &str) -> Result<(), String> {
+    for document in documents(text) {
+        let object: Value = parse_document(document).unwrap_or_default();
+        let missing = ["apiVersion", "kind"].into_iter().find(|key| !object[*key].is_string());
+        if let Some(key) = missing
+            && !object.is_null()
+        {
+            let start = document.trim_start().as_ptr().addr() - text.as_ptr().addr();
+            let line = text[..start].matches('\n').count() + 1;
+            return Err(format!("the object at line {line} has no `{key}`"));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses a URL that others could answer, or that would put a secret in the lock file.
 pub(crate) fn check_url(url: &str) -> Result<(), Error> {
     let is_loopback = ["http://localhost:", "http://127.0.0.1:"].iter().any(|start| url.starts_with(start));
@@ -73,8 +129,14 @@ pub(crate) fn check_url(url: &str) -> Result<(), Error> {
 
 /// Wraps the file that `url` has returned.
 pub(crate) fn from_download(url: &str, file: &Path) -> Result<Chart, Error> {
-    let failed = |cause: &str| Error::other(format!("cannot read the manifests at {url}: {cause}"));
-    let text = std::fs::read_to_string(file).map_err(|error| failed(&error.to_string()))?;
+    let failed =
+        |cause: &str| Error::new(ErrorKind::Template, format!("cannot read the manifests at {url}: {cause}"));
+    let text = MANIFESTS
+        .read(file)
+        .and_then(|content| measured_text(content, &mut YamlBudget::new(MANIFESTS)))
+        .map_err(|error| {
+            failed(&error.to_string()).hint("name a raw YAML or JSON file, not a page about it")
+        })?;
     if documents(&text).all(|document| kind_of(document).is_none()) {
         return Err(failed("there are no Kubernetes objects").hint("name the raw file, not a page about it"));
     }
@@ -82,6 +144,7 @@ pub(crate) fn from_download(url: &str, file: &Path) -> Result<Chart, Error> {
     {
         return Err(failed("the file is encrypted").hint("download it, and name its path"));
     }
+    check_objects(&text).map_err(|cause| failed(&cause))?;
 
     let mut files = Files::new();
     add_plain(&mut files, "downloaded.yaml", documents(&text));
@@ -90,6 +153,10 @@ pub(crate) fn from_download(url: &str, file: &Path) -> Result<Chart, Error> {
 
 /// Wraps the output of Kustomize.
 pub(crate) fn from_kustomize(output: &str) -> Result<Chart, Error> {
+    YamlBudget::new(MANIFESTS)
+        .add(output)
+        .map_err(|error| Error::other(format!("in its output: {error}")))?;
+
     let mut files = Files::new();
     let mut plain = Vec::new();
     for document in documents(output) {
@@ -193,12 +260,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("object.json");
 
-        for (object, is_accepted) in [
+        for (mut object, is_accepted) in [
             (json!({ "kind": "Secret", "stringData": { "token": ciphertext } }), false),
             (json!({ "kind": "ConfigMap", "data": { "TOKEN": ciphertext, "sops_mac": ciphertext } }), false),
             (json!({ "kind": "ConfigMap", "data": { "app.yaml": format!("token: {ciphertext}") } }), true),
             (json!({ "kind": "SopsSecret", "spec": ciphertext, "sops": { "mac": ciphertext } }), true),
         ] {
+            object["apiVersion"] = "v1".into();
             std::fs::write(&file, object.to_string()).unwrap();
             assert_eq!(read(&file).is_ok(), is_accepted, "{object}");
             assert_eq!(from_kustomize(&object.to_string()).is_ok(), is_accepted, "{object}");

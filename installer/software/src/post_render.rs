@@ -1,6 +1,12 @@
 //! The post-renderer that Helm runs on every release. It marks the objects whose deletion would delete data, so that
-//! Helm keeps them when an upgrade or an uninstall removes them from the release.
+//! Helm keeps them when an upgrade or an uninstall removes them from the release. It also refuses output that is too
+//! large, before Helm expands its aliases.
 
+use std::io::{self, Read};
+use std::path::Path;
+
+use castrum_input::limits::MANIFESTS;
+use castrum_input::{YamlBudget, in_file};
 use serde_json::Value;
 
 use crate::chart::{documents, parse_document};
@@ -13,6 +19,33 @@ pub(crate) const KEPT_KINDS: [&str; 3] = ["PersistentVolumeClaim", "Namespace", 
 pub(crate) const POLICY: &str = "helm.sh/resource-policy";
 /// Helm 4 adds this annotation to every object before it runs a post-renderer.
 const FILE_ANNOTATION: &str = "postrenderer.helm.sh/postrender-filename:";
+
+/// The file in the plugin's directory that gets the cause of a failure. Helm discards a post-renderer's standard error.
+pub(crate) const ERROR_FILE: &str = "error.txt";
+
+/// Returns the objects that Helm should install instead of the rendered ones in `input`.
+pub fn filter(input: impl Read) -> io::Result<String> {
+    let output = read_measured(input).and_then(|manifests| keep_data(&manifests).map_err(io::Error::other));
+    if let (Err(error), Some(dir)) = (&output, std::env::var_os("HELM_PLUGIN_DIR")) {
+        std::fs::write(Path::new(&dir).join(ERROR_FILE), error.to_string())?;
+    }
+    output
+}
+
+fn read_measured(input: impl Read) -> io::Result<String> {
+    let manifests = MANIFESTS.decode_owned(MANIFESTS.read_start(input)?)?;
+    let mut budget = YamlBudget::new(MANIFESTS);
+    for document in documents(&manifests) {
+        budget.add_unchecked(document).map_err(|error| in_file(template_of(document), &error))?;
+    }
+    Ok(manifests)
+}
+
+fn template_of(document: &str) -> &str {
+    let value =
+        document.split_once(FILE_ANNOTATION).and_then(|(_, rest)| rest.split(['\n', ',', '}']).next());
+    value.unwrap_or("templates").trim_matches([' ', '\'', '"'])
+}
 
 /// Only the policy `delete` opts out. Many charts write an empty policy by default.
 pub fn keep_data(manifests: &str) -> Result<String, String> {
@@ -53,6 +86,17 @@ fn with_policy(document: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn template_whose_aliases_expand_too_far_is_named() {
+        let input = format!(
+            "metadata:\n  annotations:\n    {FILE_ANNOTATION} 'shop/templates/a.yaml'\na: &a {}\nb:\n{}",
+            "x".repeat(100_000),
+            "- *a\n".repeat(1_000)
+        );
+        let error = filter(input.as_bytes()).unwrap_err().to_string();
+        assert!(error.starts_with("`shop/templates/a.yaml`: ") && error.contains("64 MiB"), "{error}");
+    }
 
     #[test]
     fn only_the_policy_delete_opts_out() {

@@ -5,20 +5,22 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum_artifacts::Cache;
+use castrum_artifacts::{Cache, download};
 use castrum_config::blueprint::{Blueprint, StackConfig};
 use castrum_config::software::{RepositoryCredentials, SecretSource};
+use castrum_input::YamlBudget;
+use castrum_input::limits::INDEX;
 use castrum_model::names::Digest;
 use castrum_provider::SecretRef;
 use serde_json::{Value, json};
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 use tokio::process::Command;
 
-use crate::Error;
-use crate::helm::{self, cannot_run, with_cause};
+use crate::helm::{self, cannot_run, download_error, with_cause};
+use crate::{Error, ErrorKind};
 
-/// The name of a private repository in the configuration that Helm gets.
-const ALIAS: &str = "private";
+/// The name of the repository in the configuration that Helm gets.
+const ALIAS: &str = "chosen";
 
 pub struct Login {
     pub username: String,
@@ -79,7 +81,7 @@ impl Repository<'_> {
 
         let result = match self.url.strip_prefix("oci://") {
             Some(registry) => self.pull_from_registry(pull, registry, name).await,
-            None => self.pull_from_index(&program, pull, name).await,
+            None => self.pull_from_index(pull, name).await,
         };
         result.map_err(|error| Error {
             message: format!("failed to download the chart `{name}` from {}", self.url),
@@ -112,22 +114,36 @@ impl Repository<'_> {
         run_with_config(pull, "HELM_REGISTRY_CONFIG", &config).await
     }
 
-    async fn pull_from_index(&self, program: &Path, mut pull: Command, name: &str) -> Result<(), Error> {
-        let Some(Login { username, password }) = &self.login else {
-            pull.args(["--repo", self.url, "--", name]);
-            return helm::run(pull, &[]).await.map(drop);
-        };
-
-        let config = json!({ "repositories": [{ "name": ALIAS, "url": self.url, "username": username, "password": password }] });
+    /// Helm would download an index of any size, so it gets the index as its cached copy.
+    async fn pull_from_index(&self, mut pull: Command, name: &str) -> Result<(), Error> {
+        let index =
+            self.index().await.map_err(|error| Error { causes: vec![error.message.clone()], ..error })?;
         let index_dir = TempDir::new().map_err(cannot_run)?;
-        let mut update = helm::command(program);
-        update.args(["repo", "update"]);
-        pull.arg(format!("{ALIAS}/{name}"));
-        for mut command in [update, pull] {
-            command.env("HELM_REPOSITORY_CACHE", index_dir.path());
-            run_with_config(command, "HELM_REPOSITORY_CONFIG", &config).await?;
+        fs::write(index_dir.path().join(format!("{ALIAS}-index.yaml")), index).map_err(cannot_run)?;
+
+        let mut repository = json!({ "name": ALIAS, "url": self.url });
+        if let Some(Login { username, password }) = &self.login {
+            repository["username"] = username.as_str().into();
+            repository["password"] = password.as_str().into();
         }
-        Ok(())
+        pull.arg(format!("{ALIAS}/{name}")).env("HELM_REPOSITORY_CACHE", index_dir.path());
+        run_with_config(pull, "HELM_REPOSITORY_CONFIG", &json!({ "repositories": [repository] })).await
+    }
+
+    /// Downloads the `index.yaml` of a repository that is not an OCI registry.
+    pub async fn index(&self) -> Result<String, Error> {
+        let url = format!("{}/index.yaml", self.url.trim_end_matches('/'));
+        let login = self.login.as_ref().map(|login| (login.username.clone(), login.password.clone()));
+        let file = NamedTempFile::new()
+            .map_err(|error| Error::other(format!("cannot store `index.yaml`: {error}")))?;
+        download(&url, login, file.path(), INDEX).await.map_err(|error| download_error(&error))?;
+
+        let refused = |error: std::io::Error| {
+            Error::new(ErrorKind::Refused, format!("cannot use `index.yaml`: {error}"))
+        };
+        let text = INDEX.read_text(file.path()).map_err(refused)?;
+        YamlBudget::new(INDEX).add_unchecked(&text).map_err(refused)?;
+        Ok(text)
     }
 }
 

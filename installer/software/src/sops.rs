@@ -6,15 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use castrum_planner::diff::scalars;
 use castrum_state::text::clean;
 use serde_json::Value;
 
-use crate::Error;
 use crate::chart::{documents, parse_document};
-use crate::secrets;
+use crate::{Error, process, secrets};
 
 const CIPHERTEXT_PREFIX: &str = "ENC[AES256_GCM,data:";
 const METADATA_KEY: &str = "sops";
@@ -175,6 +174,9 @@ fn parse(name: &str, text: &str) -> Result<Vec<Value>, Error> {
 
 fn decrypted_text(name: &str, text: &str, mac: Mac) -> Result<String, Error> {
     let output = run(text, mac).map_err(|error| {
+        if error.kind() == io::ErrorKind::FileTooLarge {
+            return cannot_decrypt(name, vec![format!("`sops` was stopped, because {error}")]);
+        }
         cannot_decrypt(name, vec![format!("cannot run `sops`: {}", error.kind())])
             .hint("the file is encrypted with SOPS; install `sops` in a directory of your PATH")
     })?;
@@ -207,5 +209,6 @@ fn run(text: &str, mac: Mac) -> io::Result<Output> {
     if mac == Mac::Ignore {
         command.arg("--ignore-mac");
     }
-    command.arg(encrypted.path()).stdin(Stdio::null()).output()
+    command.arg(encrypted.path());
+    process::manifests_from(command)
 }

@@ -15,7 +15,7 @@ use castrum_planner::record::LockedChart;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::{Chart, Files, Metadata, Package};
-use crate::helm::with_cause;
+use crate::helm::download_error;
 use crate::repository::{Login, Repository, credentials_for};
 use crate::{Error, ErrorKind, kustomize, manifests};
 
@@ -266,7 +266,8 @@ async fn download(url: &str, pinned: Option<&LockedChart>, cache: &Cache) -> Res
         return Ok(cached.digest);
     }
 
-    let found = cache.import_url(url, limits::MANIFESTS).await.map_err(|error| with_cause(&error))?.digest;
+    let found =
+        cache.import_url(url, limits::MANIFESTS).await.map_err(|error| download_error(&error))?.digest;
     match expected {
         Some(expected) if *expected != found => {
             let text = format!("{url} has the digest {found}, but the lock file pins {expected}");

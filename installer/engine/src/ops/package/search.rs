@@ -2,23 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::software::CATALOG;
 use castrum_project::context::ChartRepositories;
 use castrum_project::error::Error;
 use castrum_software::chart::{Chart, Metadata, parse_document};
-use castrum_software::repository::Login;
-use castrum_state::text::{chain, clean};
+use castrum_software::repository::{Login, Repository};
+use castrum_state::text::clean;
 use futures_util::future::join_all;
 use schemars::JsonSchema;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::change::frontend::Frontend;
-
-const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The summary of a chart.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
@@ -91,7 +88,7 @@ async fn list_repository(
         Some(("oci", _)) => Err("an OCI registry has no index of its charts".to_owned()),
         Some(_) => {
             let login = Login::for_url(blueprint, base_dir, url).map_err(|error| error.message)?;
-            list_index(name, &download_index(url, login).await.map_err(|error| chain(&error))?)
+            list_index(name, &Repository { url, login }.index().await.map_err(|error| error.message)?)
         }
     }
 }
@@ -103,16 +100,6 @@ fn list_directory(repository: &str, dir: &Path) -> Result<Vec<PackageInfo>, Stri
         Ok(PackageInfo::of(format!("{repository}/{}", entry.file_name().display()), &chart))
     });
     charts.collect()
-}
-
-async fn download_index(url: &str, login: Option<Login>) -> reqwest::Result<String> {
-    castrum_common::tls::install_provider();
-    let client = reqwest::Client::builder().timeout(INDEX_TIMEOUT).build()?;
-    let mut request = client.get(format!("{}/index.yaml", url.trim_end_matches('/')));
-    if let Some(Login { username, password }) = login {
-        request = request.basic_auth(username, Some(password));
-    }
-    request.send().await?.error_for_status()?.text().await
 }
 
 /// See <https://helm.sh/docs/topics/chart_repository/#the-index-file>.
