@@ -16,7 +16,7 @@ pub const PROBLEMS_KEY: &str = "problems.json";
 const PRIVATE_TOP_LEVEL_DOMAINS: [&str; 11] =
     ["arpa", "corp", "example", "home", "internal", "invalid", "lan", "local", "localhost", "svc", "test"];
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HostProblem {
     pub namespace: String,
@@ -25,6 +25,9 @@ pub struct HostProblem {
     pub message: String,
     /// Whether the host's certificate is in the last sixth of its lifetime, or has expired.
     pub is_expiring: bool,
+    /// Whether the first order is under way, or the current certificate leaves time for further attempts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_pending: bool,
 }
 
 pub fn is_lets_encrypt(server: &str) -> bool {

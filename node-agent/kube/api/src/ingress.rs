@@ -25,15 +25,20 @@ pub const MAX_ENTRY_POINTS: usize = 4;
 /// The `ConfigMap` in the system namespace in which the gateway records the routes that cannot work. Each key is a
 /// namespace, and its value a JSON object from a [`problem_key`] to a message.
 pub const PROBLEMS_NAME: &str = "ingress-problems";
-/// The kind in the [`problem_key`] of a refusal that leaves its release healthy. The message is a whole sentence.
+/// The kind in the [`problem_key`] of a refused Ingress, of which `status` also warns. The message is a whole sentence.
 pub const WARNING_KIND: &str = "Warning";
+/// Precedes the [`problem_key`] of a route with an unusable TLS Secret.
+pub const CERTIFICATE_PREFIX: &str = "Certificate/";
 const MAX_OPTION_BYTES: usize = 2048;
+
+pub fn class(ingress: &Ingress) -> Option<&String> {
+    let annotated = || ingress.metadata.annotations.as_ref()?.get("kubernetes.io/ingress.class");
+    ingress.spec.as_ref()?.ingress_class_name.as_ref().or_else(annotated)
+}
 
 /// Whether the Ingress has the built-in class, or none.
 pub fn is_built_in(ingress: &Ingress) -> bool {
-    let Some(spec) = &ingress.spec else { return false };
-    let annotated = || ingress.metadata.annotations.as_ref()?.get("kubernetes.io/ingress.class");
-    spec.ingress_class_name.as_ref().or_else(annotated).is_none_or(|class| class == CLASS)
+    ingress.spec.is_some() && class(ingress).is_none_or(|class| class == CLASS)
 }
 
 pub fn paths(rule: &IngressRule) -> impl Iterator<Item = &HTTPIngressPath> {

@@ -32,6 +32,11 @@ pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 /// The `ConfigMap` in [`SYSTEM_NAMESPACE`] that says, by namespace, why its network policies are refused.
 pub const POLICY_REFUSALS: &str = "network-policy-refusals";
 
+/// The `ConfigMap` in [`SYSTEM_NAMESPACE`] that describes, by the name of a release, the rollback of its last change.
+pub const ROLLBACKS: &str = "release-rollbacks";
+/// On an object: with the value `false`, it gets no [verdict](crate::verdicts).
+pub const HEALTH_ANNOTATION: &str = "castrum.internal/health-check";
+
 /// The id of a probe request, on the Lease that asks and on the Events that answer.
 pub const PROBE_REQUEST_LABEL: &str = "castrum.internal/probe-request";
 

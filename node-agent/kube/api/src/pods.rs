@@ -46,3 +46,15 @@ pub fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 pub fn waiting_reason(container: &ContainerStatus) -> Option<&str> {
     container.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
 }
+
+/// Whether the container runs, or has run.
+pub fn has_started(container: &ContainerStatus) -> bool {
+    let mut states = container.state.iter().chain(&container.last_state);
+    states.any(|state| state.running.is_some() || state.terminated.is_some())
+}
+
+/// The error that keeps a container of a live pod from running, such as `ImagePullBackOff`.
+pub fn obstacle(pod: &Pod) -> Option<&str> {
+    let mut reasons = container_statuses(pod).filter_map(waiting_reason);
+    reasons.find(|reason| is_live(pod) && !matches!(*reason, "ContainerCreating" | "PodInitializing"))
+}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, Owners, RECORD_NAME};
-use castrum_kube_api::ingress::{PROBLEMS_NAME, WARNING_KIND, problem_key};
+use castrum_kube_api::ingress::{CERTIFICATE_PREFIX, PROBLEMS_NAME, WARNING_KIND, problem_key};
 use castrum_kube_runtime::api::{self, ignore_race};
 use castrum_kube_runtime::events::{MAX_WARNINGS, Warnings};
 use castrum_kube_runtime::public_agents::Address;
@@ -98,7 +98,7 @@ async fn report(
     }
 }
 
-/// The key and the note of the problem that makes a release unhealthy. The CLI itself judges certificates.
+/// The key and the note of the problem that keeps a route from being served.
 fn fault(review: &Review) -> Option<(String, String)> {
     let Problem { note, .. } = review.problems.iter().find(|problem| match problem.reason {
         Reason::RuleRefused => !matches!(review.source, Source::Ingress(_)),
@@ -123,11 +123,19 @@ fn warning(review: &Review) -> Option<(String, String)> {
     Some((problem_key(WARNING_KIND, name), format!("Ingress/{name} is not served, because {note}")))
 }
 
+/// The key and the note of a route's unusable TLS Secret.
+fn certificate(review: &Review) -> Option<(String, String)> {
+    let Problem { note, .. } =
+        review.problems.iter().find(|problem| problem.reason == Reason::CertificateUnusable)?;
+    let key = problem_key(review.source.kind(), review.source.metadata().name.as_deref()?);
+    Some((format!("{CERTIFICATE_PREFIX}{key}"), note.clone()))
+}
+
 /// The content of [`PROBLEMS_NAME`]. Warnings never displace a namespace's faults. A full record omits the namespaces with
 /// the most problems.
 fn problems_by_namespace(reviews: &[Review]) -> BTreeMap<String, String> {
     let mut by_namespace: BTreeMap<&String, BTreeMap<String, String>> = BTreeMap::new();
-    for (entry, review) in [fault, warning].into_iter().cartesian_product(reviews) {
+    for (entry, review) in [fault, warning, certificate].into_iter().cartesian_product(reviews) {
         let Some((key, text)) = entry(review) else { continue };
         let problems = by_namespace.entry(&review.namespace).or_default();
         if problems.len() < MAX_RECORDED_PROBLEMS {

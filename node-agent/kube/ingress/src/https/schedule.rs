@@ -19,6 +19,8 @@ const MAX_ERROR_BYTES: usize = 500;
 const MAX_URGENT_FAILURES: u32 = 3;
 /// The CA blocks a host after 1,152 failures in a row, which a name with ever-changing addresses must not reach.
 const MAX_EARLY_RETRIES: u32 = 200;
+/// A host whose first order must wait longer for the rate limits counts as failed.
+const MAX_PENDING_WAIT: SignedDuration = SignedDuration::from_hours(1);
 
 /// A token bucket.
 struct Budget {
@@ -119,7 +121,13 @@ impl Host {
             "clients of {name} may get the certificate in the Secret {secret}, which also has that name: \
              remove the name from that certificate, or the Secret from its Ingress"
         );
-        Some(HostProblem { namespace: namespace.clone(), host: name.clone(), message, is_expiring: false })
+        Some(HostProblem {
+            namespace: namespace.clone(),
+            host: name.clone(),
+            message,
+            is_expiring: false,
+            is_pending: false,
+        })
     }
 }
 
@@ -231,7 +239,11 @@ impl Ledger {
         let has_succeeded = attempt.is_some_and(|attempt| attempt.failures == 0 && attempt.retry_at > now);
         let is_expiring = host.is_expiring(now);
 
-        let cause = match (host.obstacle, attempt.and_then(|attempt| attempt.error.as_ref())) {
+        let error = attempt.and_then(|attempt| attempt.error.as_ref());
+        let is_under_way = host.obstacle.is_none() && error.is_none() && allowed_at <= now + MAX_PENDING_WAIT;
+        let is_pending = if host.issued.is_some() { !is_expiring } else { is_under_way };
+
+        let cause = match (host.obstacle, error) {
             _ if has_succeeded || !host.is_due(now) => return None,
             (Some(obstacle), _) => obstacle.to_owned(),
             (None, Some(error)) => format!("{error}; the next attempt is at {allowed_at:.0}"),
@@ -250,7 +262,13 @@ impl Ledger {
             ),
             None => format!("the host {name} has no certificate, because {cause}"),
         };
-        Some(HostProblem { namespace: namespace.clone(), host: name.clone(), message, is_expiring })
+        Some(HostProblem {
+            namespace: namespace.clone(),
+            host: name.clone(),
+            message,
+            is_expiring,
+            is_pending,
+        })
     }
 
     /// The namespaces take turns, so that one cannot push the problems of the others off the list.
@@ -332,6 +350,19 @@ mod tests {
 
         ledger.prune(SERVER, String::new(), at(60 * DAY));
         assert!(ledger.next_order(&hosts, at(60 * DAY)).is_some());
+    }
+
+    #[test]
+    fn host_is_pending_until_its_first_order_fails_or_its_certificate_nears_its_end() {
+        let new = host("shop", 0);
+        let renewed = Host { issued: Some(at(0)..at(90 * DAY)), ..host("shop", 0) };
+        let mut ledger = Ledger::default();
+        assert!(ledger.problem(&new, at(0)).unwrap().is_pending);
+
+        ledger.fail(&new, "refused", None);
+        assert!(!ledger.problem(&new, at(0)).unwrap().is_pending);
+        assert!(ledger.problem(&renewed, at(61 * DAY)).unwrap().is_pending);
+        assert!(!ledger.problem(&renewed, at(80 * DAY)).unwrap().is_pending);
     }
 
     #[test]
