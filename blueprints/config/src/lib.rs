@@ -15,6 +15,7 @@ pub mod render;
 pub mod scheduling;
 pub mod settings;
 pub mod software;
+pub mod spelling;
 pub mod stack;
 pub mod stacks;
 pub mod url;

@@ -6,6 +6,8 @@ use castrum_model::names::{ReleaseName, SiteName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::spelling::Spellings;
+
 /// The name of the repository that holds the built-in catalog.
 pub const CATALOG: &str = "castrum";
 
@@ -27,6 +29,9 @@ pub struct Release {
     pub values_files: Vec<String>,
     /// A value from an encrypted file is still its ciphertext.
     pub values: Map<String, Value>,
+    /// The text of the numbers and booleans in `values`, for the places in which the chart takes text.
+    #[serde(skip)]
+    pub spellings: Spellings,
     /// The text of each values file that SOPS has encrypted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub encrypted_files: BTreeMap<String, String>,

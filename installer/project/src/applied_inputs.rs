@@ -30,6 +30,7 @@ use zeroize::Zeroizing;
 use crate::context::{Context, configured_stack};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::read_blueprint;
+use crate::text_values;
 use crate::values_files::decrypt_with;
 use crate::variables::composed_document;
 
@@ -99,6 +100,10 @@ impl AppliedInputs {
     fn add_release(&mut self, context: &Context, name: &ReleaseName, chart: &Chart) {
         let mut release = context.blueprint.software[name].clone();
         self.charts.insert(name.clone(), chart.files.clone());
+        // The spellings are not stored, so they take effect now.
+        release.values = text_values::of_release(&release, chart);
+        self.blueprint.software.insert(name.clone(), release.clone());
+
         for source in release.secrets.values() {
             match source {
                 SecretSource::Env(variable) => self.add_secret(context, &SecretRef::Env(variable.clone())),

@@ -23,6 +23,7 @@ pub mod software_validation;
 pub mod stack_features;
 pub mod stack_secrets;
 mod stack_settings;
+pub mod text_values;
 pub mod validation;
 pub mod values_files;
 pub mod variables;

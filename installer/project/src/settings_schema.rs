@@ -44,6 +44,11 @@ impl<'a> Schema<'a> {
         Self { root, node: root }
     }
 
+    /// The schema `node`, which is a part of the same document.
+    pub(crate) fn at(self, node: &'a Value) -> Self {
+        Self { node, ..self }
+    }
+
     /// The value of a keyword, here or in the target of `$ref`.
     pub fn get(self, keyword: &str) -> Option<&'a Value> {
         let target = || self.root.pointer(self.node.get("$ref")?.as_str()?.strip_prefix('#')?);

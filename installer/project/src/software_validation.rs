@@ -21,6 +21,7 @@ use crate::error::Error;
 use crate::problems::below;
 use crate::schema_cost::{self, Unbounded};
 use crate::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
+use crate::text_values;
 
 /// Checks everything that needs no download, and returns the local charts. Releases of one chart share it.
 pub(crate) fn check(
@@ -56,6 +57,7 @@ pub(crate) fn check(
         for (name, release) in releases {
             problems.extend(check_version(name, release, &chart));
             problems.extend(check_registry(name, release, &chart, stack));
+            problems.extend(check_spellings(name, release, &chart));
             problems.extend(check_unencrypted(name, release, &chart));
             problems.extend(check_encrypted_defaults(name, release, &chart));
             problems.extend(plaintext_secrets(name, release, &chart));
@@ -76,9 +78,20 @@ pub(crate) fn check(
 /// Checks a release against its chart, and its values against the chart's `values.schema.json`.
 pub fn check_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
     let mut problems = check_chart(chart, &[(name, release)]);
+    problems.extend(check_spellings(name, release, chart));
     problems.extend(check_unencrypted(name, release, chart));
     problems.extend(check_encrypted_defaults(name, release, chart));
     problems
+}
+
+/// Refuses inline values such as `no`, unless the chart says whether they are text.
+fn check_spellings(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
+    // The preview of a pull request has only a stand-in for a private chart.
+    if chart.files.is_empty() {
+        return Vec::new();
+    }
+    let resolved = text_values::resolve(&release.values, &release.spellings, Some(chart));
+    below(&["software", name.as_str(), "values"], resolved.ambiguous)
 }
 
 fn is_encrypted(value: &Value) -> bool {
@@ -346,7 +359,7 @@ fn check_package(chart: &Chart) -> Result<(), Error> {
 
 /// The values that Helm validates, with placeholders for secrets and image references.
 fn effective_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Result<Value, Error> {
-    let mut values = release.values.clone();
+    let mut values = text_values::of_release(release, chart);
     // All recipes count, so that a value that selects none of them is the only error.
     let images = chart.package.images.iter().map(|recipe| recipe.value.clone());
     let images = images.filter(|path| value_at(&release.values, path).is_none());

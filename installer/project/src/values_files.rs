@@ -7,6 +7,7 @@ use std::path::Path;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Document, Problem};
 use castrum_config::software::{Release, ReleaseSource};
+use castrum_config::spelling::requote;
 use castrum_config::value_path::merge;
 use castrum_input::YamlBudget;
 use castrum_input::limits::VALUES;
@@ -36,16 +37,18 @@ pub(crate) fn merge_values_files(
     let mut problems = Vec::new();
     for (name, release) in &mut blueprint.software {
         let mut merged = Map::new();
+        let mut merged_spellings = Map::new();
         let mut decryptable = BTreeSet::new();
         for file in &release.values_files {
             match parse(&texts[file]) {
-                Ok(ValuesFile { values, encrypted_text }) => {
+                Ok(ValuesFile { values, spellings, encrypted_text }) => {
                     if encrypted_text.is_some() {
                         decryptable.extend(values.values().flat_map(sops::ciphertexts));
                     }
                     release.encrypted_files.extend(encrypted_text.map(|text| (file.clone(), text)));
                     release.value_origins.extend(paths(&values).into_iter().map(|path| (path, file.clone())));
                     merge(&mut merged, values);
+                    merge(&mut merged_spellings, spellings);
                 }
                 Err(cause) => problems.push(unusable(name.as_str(), file, &cause, FILE_HINT)),
             }
@@ -56,6 +59,7 @@ pub(crate) fn merge_values_files(
         }
         merge(&mut merged, std::mem::take(&mut release.values));
         release.values = merged;
+        release.spellings.files = merged_spellings.into();
 
         for (key, value) in &release.values {
             if !sops::ciphertexts(value).iter().all(|ciphertext| decryptable.contains(ciphertext)) {
@@ -105,8 +109,11 @@ fn unusable(release: &str, file: &str, cause: &str, hint: &str) -> Problem {
     Problem::new(&["software", release, "valuesFiles"], Code::UnknownReference, message, hint)
 }
 
+#[derive(Default)]
 pub struct ValuesFile {
     pub values: Map<String, Value>,
+    /// `values`, with the text of each number and boolean in its place.
+    pub spellings: Map<String, Value>,
     /// The file's text, if it is encrypted. `values` then has ciphertexts.
     encrypted_text: Option<String>,
 }
@@ -123,16 +130,19 @@ fn read_text(path: &Path, budget: &mut YamlBudget) -> io::Result<String> {
 fn parse(text: &str) -> Result<ValuesFile, String> {
     // As in Helm, a later document overrides an earlier one.
     let mut values = Map::new();
+    let mut spellings = Map::new();
     let mut is_encrypted = false;
-    for document in documents(text) {
-        let mut document = Value::Object(parse_document::<Option<_>>(document)?.unwrap_or_default());
-        if sops::is_encrypted(&document) {
-            is_encrypted = true;
-            sops::remove_metadata(&mut document);
+    for requoted in documents(text).map(requote) {
+        for (copy, merged) in [(requoted.values, &mut values), (requoted.spellings, &mut spellings)] {
+            let mut document = Value::Object(parse_document::<Option<_>>(&copy)?.unwrap_or_default());
+            if sops::is_encrypted(&document) {
+                is_encrypted = true;
+                sops::remove_metadata(&mut document);
+            }
+            merge(merged, document.as_object_mut().map_or_default(std::mem::take));
         }
-        merge(&mut values, document.as_object_mut().map_or_default(std::mem::take));
     }
-    Ok(ValuesFile { values, encrypted_text: is_encrypted.then(|| text.to_owned()) })
+    Ok(ValuesFile { values, spellings, encrypted_text: is_encrypted.then(|| text.to_owned()) })
 }
 
 /// Replaces the ciphertexts in the release's values, and adds the objects of encrypted manifests. Returns the secrets.

@@ -27,6 +27,7 @@ const PROJECT: Layers = &[
     &["error"],
     &["files", "problems"],
     &["endpoints", "platform", "providers", "schema_cost", "settings_schema", "site_networks"],
+    &["text_values"],
     &["add_ons", "host_files", "software_validation", "stack_features", "stack_settings", "values_files"],
     &["checkout", "validation", "variables", "version_notes"],
     &["applied_inputs", "context"],

@@ -3,6 +3,7 @@
 //! Missing and invalid values have already been reported. They are `None` here, so that [`check`](crate::check) does not
 //! report follow-up errors.
 
+mod json;
 mod ssh;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +34,9 @@ use crate::blueprint::{
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
 use crate::software::{Release, ReleaseSource, RepositoryCredentials};
+use crate::spelling::Spellings;
 use crate::watch::{OnMasters, WatchPolicy};
+pub(crate) use json::{chart_value, spelling, value};
 
 const DEFAULT_RETENTION: Retention = Retention { last: 3, daily: 7, weekly: 4, monthly: 6 };
 
@@ -386,7 +389,11 @@ fn read_release(release: View<'_>) -> RawRelease {
         server_side_apply: release.is_true("serverSideApply"),
         adopt: release.is_true("adopt"),
         values_files: release.texts("valuesFiles"),
-        values: release.map("values", value).into_iter().collect(),
+        values: release.map("values", chart_value).into_iter().collect(),
+        spellings: Spellings {
+            inline: release.node("values").and_then(spelling).unwrap_or_default(),
+            files: Value::Null,
+        },
         encrypted_files: BTreeMap::new(),
         value_origins: BTreeMap::new(),
         secrets: release.map("secrets", |source| parse_secret(source.text()?)),
@@ -541,24 +548,4 @@ fn number(text: &str) -> Option<u32> {
         ScalarValue::Integer(value) => u32::try_from(value).ok(),
         _ => None,
     }
-}
-
-/// Converts a node to JSON. Returns `None` if it contains unsupported YAML.
-pub(crate) fn value(node: &Node) -> Option<Value> {
-    Some(match &node.kind {
-        Kind::Alias(_) | Kind::Rejected => return None,
-        Kind::List(items, _) => Value::Array(items.iter().map(value).collect::<Option<_>>()?),
-        Kind::Map(entries, _) => {
-            let entries = entries.iter().map(|entry| Some((entry.key.to_string(), value(&entry.value)?)));
-            Value::Object(entries.collect::<Option<_>>()?)
-        }
-        Kind::Scalar(text, _) => match node.scalar_value()? {
-            ScalarValue::Null => Value::Null,
-            ScalarValue::Bool(value) => value.into(),
-            ScalarValue::Integer(value) => value.into(),
-            ScalarValue::Unsigned(value) => value.into(),
-            ScalarValue::Float(value) => serde_json::Number::from_f64(value)?.into(),
-            ScalarValue::Text => Value::String(text.to_string()),
-        },
-    })
 }

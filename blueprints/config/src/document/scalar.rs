@@ -67,7 +67,8 @@ fn float(text: &str) -> Option<ScalarValue> {
     if !body.trim_prefix('.').starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }
-    body.parse::<f64>().ok().map(|value| ScalarValue::Float(sign * value))
+    // The abbreviated hash `123e4567` is text.
+    body.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| ScalarValue::Float(sign * value))
 }
 
 #[cfg(test)]
@@ -96,6 +97,7 @@ mod tests {
             ("-", ScalarValue::Text),
             (".", ScalarValue::Text),
             ("1e", ScalarValue::Text),
+            ("123e4567", ScalarValue::Text),
         ];
         for (text, meaning) in cases {
             assert_eq!(ScalarValue::from_plain(text), meaning, "{text}");

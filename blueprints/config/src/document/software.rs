@@ -10,7 +10,8 @@ use super::fmt::{format, quoted};
 use super::scalar::ScalarValue;
 use super::source::Source;
 use super::tree::{self, Entry, Kind, Node};
-use super::{Document, read};
+use super::{Document, raw, read};
+use crate::spelling::helm_scalar;
 
 const SOFTWARE: &str = "software";
 
@@ -80,6 +81,16 @@ pub fn without_release(document: &Document, name: &str) -> Option<String> {
     }
 
     has_data(&text, &expected).then_some(text)
+}
+
+/// Reads `text` as it would be read inside `values`. Returns the value and its [spelling](crate::spelling).
+pub fn read_value(text: &str) -> Option<(Value, Value)> {
+    let document = read("", format!("value: {text}").as_bytes());
+    if !document.intact {
+        return None;
+    }
+    let node = &document.root.as_ref()?.entry("value")?.value;
+    raw::chart_value(node).zip(raw::spelling(node))
 }
 
 fn has_data(text: &str, expected: &Value) -> bool {
@@ -153,7 +164,7 @@ fn flow(value: &Value) -> String {
 fn scalar(text: &str) -> String {
     let is_plain =
         !text.starts_with('-') && text.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
-    if is_plain && ScalarValue::from_plain(text) == ScalarValue::Text {
+    if is_plain && ScalarValue::from_plain(text) == ScalarValue::Text && helm_scalar(text).is_none() {
         text.to_owned()
     } else {
         quoted(text)
@@ -220,6 +231,12 @@ mod tests {
         let values = json!({ "1": ["1.10", 1.5, "true", true, "", null], "a: b": { "#": "x\n\u{202e}\"y\"\n" }, "e": {} });
         let text = add("name: a\n", &json!({ "values": values, "chart": "a/b" }));
         assert_eq!(read("a.yaml", text.as_bytes()).data().expect("YAML")["software"]["db"]["values"], values);
+    }
+
+    #[test]
+    fn text_that_a_chart_could_take_for_a_boolean_or_a_number_is_quoted() {
+        let text = add("name: a\n", &json!({ "chart": "a/b", "values": { "a": ["no", "1_000", "none"] } }));
+        assert!(text.contains(r#"["no", "1_000", none]"#), "{text}");
     }
 
     #[test]

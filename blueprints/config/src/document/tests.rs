@@ -491,6 +491,28 @@ fn unquoted_minor_version_is_not_read_as_a_number() {
 }
 
 #[test]
+fn setting_that_yaml_versions_read_differently_is_refused_with_both_spellings() {
+    let hints = |fields: &str| -> Vec<String> {
+        let text = format!("groups: {{ a: {{ role: agent, {fields} }} }}");
+        let list = read("test", text.as_bytes()).findings().list;
+        let of_group = list.into_iter().filter(|finding| finding.path.starts_with("groups"));
+        of_group.filter_map(|finding| finding.hint).collect()
+    };
+
+    assert_eq!(
+        hints("settings: { mode: 0400 }"),
+        [r#"write `256` for the octal number, or `"0400"` for the text"#]
+    );
+    assert_eq!(
+        hints("cloudInit: { users: [{ lock_passwd: no }] }"),
+        [r#"write `false` for the boolean, or `"no"` for the text"#]
+    );
+    assert!(
+        hints("settings: { a: '0400', b: 0o400, c: 0, d: 0.5, e: off }, cloudInit: { a: false }").is_empty()
+    );
+}
+
+#[test]
 fn url_with_credentials_is_refused_without_being_shown() {
     for url in ["https://me:hunter2@mirror.test/c", "https://mirror.test/c?token=hunter2"] {
         let text = format!("stack: {{ channel: \"{url}\" }}");

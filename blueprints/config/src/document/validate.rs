@@ -3,6 +3,7 @@
 //! Rules that involve several values are in [`check`](crate::check).
 
 use castrum_model::diagnostic::{did_you_mean, normalize, quote};
+use serde_saphyr::granit_parser::ScalarStyle;
 
 use super::fields::{BLUEPRINT, unknown_key_hint};
 use super::finding::{Code, DiagnosticCollector, SpanDiagnostic};
@@ -13,6 +14,7 @@ use super::source::{Source, Span};
 use super::tree::{EXTENSION_PREFIX, Kind, Node};
 use super::types::{Field, Map, Presence, Record, Shape};
 use crate::hints;
+use crate::spelling::{both_spellings, helm_scalar, is_ambiguous};
 
 const VARIABLE_HINT: &str = "declare the variable under `variables` and write `${var.NAME}`; a release's `secrets` can read `env:NAME`";
 /// The line of an unknown key with one of these endings is not shown.
@@ -345,6 +347,26 @@ impl<'a> Walker<'a> {
         if matches!(node.scalar_value(), Some(ScalarValue::Float(value)) if !value.is_finite()) {
             let hint = "quote the value if it is meant as text";
             self.reject(Code::BadValue, at, "must be a finite number", hint);
+        }
+
+        // A chart decides what its values mean, and a variable's value is checked where it is used.
+        let is_variable = self.path.first() == Some(&Step::Key("variables"));
+        if !is_chart_value && !is_variable {
+            self.ambiguous_setting(node, at);
+        }
+    }
+
+    /// Refuses a number with a leading zero, which is octal in a values file and decimal here. A word such as `no` is text,
+    /// which a boolean setting refuses; only `cloudInit` has no types to do that.
+    fn ambiguous_setting(&mut self, node: &Node, at: Span) {
+        let Kind::Scalar(text, ScalarStyle::Plain { .. }) = &node.kind else { return };
+        let has_leading_zero = text.trim_start_matches(['+', '-']).starts_with('0') && node.text().is_none();
+        let is_untyped = self.field.is_some_and(|current| current.field.key == "cloudInit");
+
+        if (has_leading_zero || is_untyped)
+            && let Some(value) = helm_scalar(text).filter(|value| is_ambiguous(text, value))
+        {
+            self.reject(Code::BadValue, at, "is ambiguous without quotes", &both_spellings(text, &value));
         }
     }
 }

@@ -6,9 +6,10 @@ mod search;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use castrum_config::document::software::{with_release, without_release};
-use castrum_config::document::{Document, parse_chart, read};
+use castrum_config::document::software::{read_value, with_release, without_release};
+use castrum_config::document::{Document, parse_chart};
 use castrum_config::software::{CATALOG, ChartRef};
+use castrum_config::spelling::{Spellings, prints_as_typed};
 use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
 use castrum_planner::software::ReleaseInfo;
@@ -17,7 +18,8 @@ use castrum_project::context::{ChartRepositories, Context};
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::settings_schema::Schema;
 use castrum_project::software_validation::generated_names;
-use castrum_project::values_files;
+use castrum_project::text_values;
+use castrum_project::values_files::{self, ValuesFile};
 use castrum_software::chart::{Chart, set_value, value_at};
 use itertools::Itertools;
 use serde_json::{Map, Value, json};
@@ -53,18 +55,10 @@ impl NewRelease<'_> {
         // Validation reports a chart that cannot be read. A remote chart is not downloaded yet.
         let local =
             describe::locate(Some(repositories), &reference).and_then(|location| Ok(location.read()?));
-        let schema = local.ok().flatten().and_then(|chart| chart.schema().ok()?).unwrap_or_default();
+        let values = self.chart_values(local.ok().flatten().as_ref())?;
         let chart = reference.to_string();
         let chart_name =
             chart.trim_end_matches('/').rsplit('/').next().unwrap_or_default().trim_end_matches(".tgz");
-
-        let mut values = self.values_file.map(read_values).transpose()?.unwrap_or_default();
-        for pair in self.values {
-            let (path, value) = split_pair(pair, "--set", "PATH=VALUE")?;
-            let field =
-                path.split('.').try_fold(Schema::new(&schema), |map, key| Some(map.child(key)?.schema));
-            set_value(&mut values, path, parse_value(value, field.and_then(Schema::accepts_string)));
-        }
 
         let mut secrets = Map::new();
         for pair in self.secrets {
@@ -83,6 +77,32 @@ impl NewRelease<'_> {
         let entry = fields.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
         Ok((self.name.unwrap_or(chart_name).to_owned(), entry))
     }
+
+    /// The values of the file and of `--set`, with the types in which `chart` takes them.
+    fn chart_values(&self, chart: Option<&Chart>) -> Result<Map<String, Value>, Error> {
+        let schema = chart.and_then(|chart| chart.schema().ok()?).unwrap_or_default();
+        let file = self.values_file.map(read_values).transpose()?.unwrap_or_default();
+
+        let mut values = file.values;
+        let mut inline = Map::new();
+        for pair in self.values {
+            let (path, text) = split_pair(pair, "--set", "PATH=VALUE")?;
+            let field =
+                path.split('.').try_fold(Schema::new(&schema), |map, key| Some(map.child(key)?.schema));
+            let (value, spelling) = parse_value(text, field.and_then(Schema::accepts_string));
+            set_value(&mut values, path, value);
+            set_value(&mut inline, path, spelling);
+        }
+
+        let spellings = Spellings { inline: inline.into(), files: file.spellings.into() };
+        let resolved = text_values::resolve(&values, &spellings, chart);
+        match resolved.ambiguous.into_iter().next() {
+            Some(problem) => {
+                Err(Error::usage(format!("`--set`: {}", problem.message)).with_hints(problem.hint))
+            }
+            None => Ok(resolved.values),
+        }
+    }
 }
 
 /// Parses a chart as the blueprint does. A name without a repository is a package of the catalog.
@@ -93,9 +113,8 @@ fn chart_ref(text: &str) -> Result<ChartRef, Error> {
     })
 }
 
-fn read_values(path: &Path) -> Result<Map<String, Value>, Error> {
+fn read_values(path: &Path) -> Result<ValuesFile, Error> {
     values_files::read(path)
-        .map(|file| file.values)
         .map_err(|cause| Error::usage(format!("cannot read the values in `{}`: {cause}", path.display())))
 }
 
@@ -108,22 +127,24 @@ fn split_pair<'a>(pair: &'a str, flag: &str, form: &str) -> Result<(&'a str, &'a
     })
 }
 
-/// Reads numbers, booleans, `null`, quoted text, `[lists]` and `{maps}` as YAML, and anything else as it is.
+/// Reads numbers, booleans, `null`, quoted text, `[lists]` and `{maps}` as YAML, and anything else as it is. Returns the
+/// value and its spelling.
 ///
-/// A scalar whose spelling would change, such as `1.10` or `True`, stays text if the schema accepts a string. Without a
-/// schema, only a number does, because a template treats the text `False` as true.
-fn parse_value(text: &str, accepts_string: Option<bool>) -> Value {
+/// A number whose spelling would change, such as `1.10`, stays text unless the schema accepts no string.
+fn parse_value(text: &str, accepts_string: Option<bool>) -> (Value, Value) {
+    // The dashboard passes text as JSON, which may have characters that a blueprint takes only as escapes.
+    if let Ok(unquoted) = serde_json::from_str::<String>(text) {
+        return (unquoted.into(), Value::Null);
+    }
+
     let is_yaml = text.starts_with(['"', '\'', '[', '{'])
         || !(text.is_empty() || text.contains([' ', '#', '&', '|', '>']));
-    let parsed = read("", format!("value: {text}").as_bytes()).data().filter(|_| is_yaml);
-    let Some(value) = parsed.map(|mut parsed| parsed["value"].take()) else { return text.into() };
-    let spelling = match &value {
-        // Helm reads every number as a 64-bit float, so `1.0` becomes `1`.
-        Value::Number(number) => number.as_f64().unwrap_or_default().to_string(),
-        Value::Bool(_) | Value::Null => value.to_string(),
-        _ => return value,
-    };
-    if spelling != text && accepts_string.unwrap_or(value.is_number()) { text.into() } else { value }
+    let stays_text =
+        |value: &Value| value.is_number() && !prints_as_typed(text, value) && accepts_string != Some(false);
+    match read_value(text) {
+        Some((value, spelling)) if is_yaml && !stays_text(&value) => (value, spelling),
+        _ => (text.into(), Value::Null),
+    }
 }
 
 /// Adds the release `name` to a copy of the blueprint, and validates the result. Remote charts are not downloaded.
@@ -197,6 +218,7 @@ fn refuse_plain_secrets(chart: &Chart, values: &Map<String, Value>) -> Result<()
 
 fn unsupported_layout() -> Error {
     Error::other("cannot edit `software` without changing the rest of the blueprint")
+        .hint("if another entry uses an anchor of this one, move the anchor to a top-level `x-` key")
         .hint("run `castrum fmt` and try again, or edit the file and run `castrum apply`")
 }
 
@@ -239,21 +261,36 @@ mod tests {
         for (text, value) in
             [("3", json!(3)), ("'1.10'", json!("1.10")), ("[a, 1]", json!(["a", 1])), ("null", json!(null))]
         {
-            assert_eq!(parse_value(text, None), value);
+            assert_eq!(parse_value(text, None).0, value);
         }
         for text in ["", "shop:1.4", "0 3 * * *", "*/5", "a #b", "#fff", "a: b", "[open", "|"] {
-            assert_eq!(parse_value(text, None), text);
+            assert_eq!(parse_value(text, None).0, text);
         }
     }
 
     #[test]
     fn set_value_keeps_its_spelling_unless_the_schema_accepts_no_string() {
         for text in ["1.10", "1.0", "007", "1e3", "0x1F", "+1", "9007199254740993"] {
-            assert_eq!(parse_value(text, None), text);
+            assert_eq!(parse_value(text, None).0, text);
         }
-        assert_eq!(parse_value("0.50", Some(false)), json!(0.5));
-        assert_eq!(parse_value("0.5", Some(true)), json!(0.5));
-        assert_eq!(parse_value("null", Some(true)), json!(null));
-        assert_eq!(parse_value("True", Some(true)), "True");
+        assert_eq!(parse_value("0.50", Some(false)).0, json!(0.5));
+        assert_eq!(parse_value("0.5", Some(true)).0, json!(0.5));
+        assert_eq!(parse_value("null", Some(true)).0, json!(null));
+    }
+
+    #[test]
+    fn set_value_gets_the_type_that_the_chart_takes() {
+        let values_of = |pairs: &[&str]| {
+            let values: Vec<_> = pairs.iter().map(ToString::to_string).collect();
+            let release = NewRelease { values: &values, ..NewRelease::default() };
+            release.chart_values(Chart::built_in("app").as_ref()).map(Value::from)
+        };
+
+        assert_eq!(
+            values_of(&["env.A=True", "env.B=no", "args=[0022, 80]", "readOnlyRoot=no"]).unwrap(),
+            json!({ "env": { "A": "True", "B": "no" }, "args": ["0022", "80"], "readOnlyRoot": false })
+        );
+        let hints = values_of(&["unknown=off"]).unwrap_err().hints;
+        assert_eq!(hints, [r#"write `false` for the boolean, or `"off"` for the text"#]);
     }
 }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::host::HostConfig;
+use castrum_config::spelling::Spellings;
 use castrum_config::{blueprint, document, open_port, software, watch};
 use castrum_model::backup::{self, Retention};
 use castrum_model::hooks::Hooks;
@@ -219,6 +220,8 @@ struct Release {
     site: Option<SiteName>,
     values_files: Vec<String>,
     values: Map<String, Value>,
+    #[serde(skip)]
+    spellings: Spellings,
     #[serde(default)]
     encrypted_files: BTreeMap<String, String>,
     #[serde(skip)]

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
+use castrum_config::spelling::Spellings;
 use castrum_project::applied_inputs::StateLocation;
 use castrum_project::context::Context;
 use castrum_state::store::Project;
@@ -47,6 +48,7 @@ fn as_stored(mut blueprint: Blueprint) -> Blueprint {
     for release in blueprint.software.values_mut() {
         release.has_own_namespace = false;
         release.value_origins.clear();
+        release.spellings = Spellings::default();
     }
     blueprint
 }

@@ -191,7 +191,9 @@ fn read_text(
     text: &str,
     variable: Option<&Entry>,
 ) -> Option<Entry> {
-    let is_text = text.is_empty() || variable.and_then(default_of).and_then(Node::text).is_some();
+    // A default such as `no` may be a chart's boolean, which the text `false` would turn on.
+    let default = variable.and_then(default_of).and_then(raw::chart_value);
+    let is_text = text.is_empty() || default.is_some_and(|default| default.is_string());
     let value = composer.append(origin, text.as_bytes(), |source, diagnostics| {
         if !is_text && text.starts_with(['[', '{', '"', '\'']) {
             return tree::build(source, diagnostics);
