@@ -1,6 +1,7 @@
-//! Exports the facts for the default alerts that no engine exports: restarts, the sizes of claims, backups and HTTPS certificates.
+//! Exports the facts for the default alerts that no engine exports: restarts, the sizes of claims, backups, certificates and faults.
 
 mod cluster_faults;
+mod object_faults;
 
 use std::collections::BTreeMap;
 
@@ -8,6 +9,7 @@ use anyhow::Result;
 use axum::Router;
 use castrum_kube_api::backups::{BackupStatus, DATA_KEY, STATUS_CONFIG_MAP};
 use castrum_kube_api::https::{self, HostProblem};
+use castrum_kube_api::keys::ROLLBACKS;
 use castrum_kube_api::pods::container_statuses;
 use castrum_kube_api::quantity::parse_bytes;
 use castrum_kube_api::records::recorded;
@@ -75,6 +77,17 @@ fn expiring_certificates(map: &ConfigMap) -> Option<String> {
     Some(lines.concat())
 }
 
+fn rollbacks(map: &ConfigMap) -> Option<String> {
+    if map.name_any() != ROLLBACKS {
+        return None;
+    }
+    let releases = map.data.as_ref()?.keys();
+    let lines: Vec<_> = releases
+        .map(|release| format!("castrum_release_rolled_back{{release={}}} 1\n", label_value(release)))
+        .collect();
+    Some(lines.concat())
+}
+
 /// Quotes a text that a tenant may have written.
 fn label_value(text: &str) -> String {
     let short: String = text.chars().take(MAX_LABEL_CHARS).collect();
@@ -88,7 +101,7 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
     let restarts = controller.watch_all(&client, restarts);
     let claim_sizes = controller.watch(Api::all(client.clone()), NODE_LABEL, size_series);
     let reports = controller.watch(api::config_maps(&client), "", |map| {
-        backup_status(map).or_else(|| expiring_certificates(map))
+        backup_status(map).or_else(|| expiring_certificates(map)).or_else(|| rollbacks(map))
     });
 
     let (publish, page) = watch::channel(String::new());
@@ -101,13 +114,15 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
     };
 
     let (publish_faults, faults) = watch::channel(String::new());
+    let (publish_objects, objects) = watch::channel(String::new());
     let metrics = || async move {
-        let text = page.borrow().clone() + faults.borrow().as_str();
+        let text = page.borrow().clone() + faults.borrow().as_str() + objects.borrow().as_str();
         ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text)
     };
     tokio::select! {
         result = controller.run(reconcile) => result,
         result = cluster_faults::export(&client, publish_faults) => result,
+        result = object_faults::export(&client, publish_objects) => result,
         result = server::serve(&client, tls, PORT, Router::new().fallback(metrics)) => result,
     }
 }

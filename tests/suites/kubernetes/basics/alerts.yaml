@@ -129,3 +129,25 @@ tests:
         eval_time: 19m
         exp_samples:
           - {labels: '{}', value: 1}
+  - interval: 1m
+    input_series:
+      # Each run has another message, which must not restart the wait.
+      - {series: 'castrum_object_fault{job="cluster",topic="runs",namespace="shop",kind="CronJob",name="report",message="run 1"}', values: 1 1 1 stale}
+      - {series: 'castrum_object_fault{job="cluster",topic="runs",namespace="shop",kind="CronJob",name="report",message="run 2"}', values: _ _ _ 1 1 1 1 stale}
+      - {series: 'castrum_object_fault{job="cluster",topic="pods",namespace="shop",kind="StatefulSet",name="vault"}', values: 1+0x20}
+      - {series: 'castrum_object_fault{job="cluster",topic="pods",namespace="shop",kind="Deployment",name="rollout"}', values: 1 1 1 stale}
+      - {series: 'castrum_object_fault{job="cluster",topic="certificate",namespace="shop",kind="Ingress",name="web"}', values: 1+0x20}
+      - {series: 'castrum_object_fault{job="node",topic="pods",namespace="shop",kind="Deployment",name="forged"}', values: 1+0x20}
+      - {series: 'castrum_release_rolled_back{job="cluster",release="web"}', values: 1+0x20}
+    promql_expr_test:
+      - expr: count by (alertname, name, release) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CronJobFailing",name="report"}', value: 1}
+          - {labels: '{alertname="ReleaseRolledBack",release="web"}', value: 1}
+      - expr: count by (alertname, name, release) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="ObjectNotReady",name="vault"}', value: 1}
+          - {labels: '{alertname="HttpsCertificateMissing",name="web"}', value: 1}
+          - {labels: '{alertname="ReleaseRolledBack",release="web"}', value: 1}

@@ -1,5 +1,5 @@
 category: logging-and-metrics
-description: Exports the restarts of pods, the sizes of claims and the status of backups.
+description: Exports the restarts of pods, the sizes of claims, the status of backups and the faults of objects.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
 enabledBy: prometheus.enabled

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
+use castrum_kube_api::https::{self, HostProblem};
 use castrum_kube_api::ingress::{PROBLEMS_NAME, problem_key, recorded_problem};
+use castrum_kube_api::records::recorded;
 use castrum_kube_runtime::api::read_config_map;
 use castrum_kube_runtime::public_agents::Settings;
 use http::StatusCode;
@@ -39,7 +41,7 @@ pub struct RouteReport {
     /// The name is like `ingress.shop`.
     metadata: Metadata,
     route_uid: String,
-    /// Why the ingress does not serve the route, or a part of it. Unlike an event, it ends with its cause.
+    /// Why the ingress does not serve the route or a part of it, or lacks a certificate. Unlike an event, it ends with its cause.
     problem: Option<String>,
     certificates: Vec<HostCertificate>,
     requests: Option<Requests>,
@@ -123,13 +125,21 @@ pub async fn reports(sources: &Sources, namespace: Option<&str>) -> Result<Vec<R
         tokio::join!(certificates::served(hosts, &nodes), count_requests(&sources.prometheus, &routes));
     let served = served?;
     let problems = read_config_map(&sources.client, PROBLEMS_NAME).await?;
+    let orders = read_config_map(&sources.client, https::CONFIG_MAP).await?;
+    let mut failed_orders: Vec<HostProblem> = recorded(&orders, https::PROBLEMS_KEY).unwrap_or_default();
+    failed_orders.retain(|order| !order.is_pending);
 
     let with_certificate = |host: String| HostCertificate { served: served.get(&host).cloned(), host };
     let report = |route: Route| {
-        let certificates = route.hosts().into_iter().map(with_certificate).collect();
+        let hosts = route.hosts();
         let Identity { namespace, name, uid } = route.metadata;
+        let failed_order =
+            failed_orders.iter().find(|order| order.namespace == namespace && hosts.contains(&order.host));
+        let refusal = recorded_problem(&problems, &namespace, &problem_key(route.kind, &name));
+
+        let certificates = hosts.into_iter().map(with_certificate).collect();
         RouteReport {
-            problem: recorded_problem(&problems, &namespace, &problem_key(route.kind, &name)),
+            problem: refusal.or_else(|| failed_order.map(|order| order.message.clone())),
             metadata: Metadata { namespace, name: format!("{}.{name}", route.kind.to_lowercase()) },
             certificates,
             requests: requests.as_mut().ok().map(|all| all.remove(&uid).unwrap_or_default()),
