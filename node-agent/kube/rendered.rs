@@ -16,6 +16,7 @@ name: shop
 sites: {here: {provider: sim}}
 groups: {masters: {role: master}, agents: {role: agent, ingress: true}}
 https: {email: ops@example.org}
+maintenance: {schedule: '0 3 * * SUN'}
 backup: {to: 's3://safe'}
 stack: {name: kubernetes, settings: {ingress: {reservedHosts: {shop.test: shop}}}}
 ";

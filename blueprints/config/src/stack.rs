@@ -14,6 +14,7 @@ mod custom_checks;
 mod host;
 mod https;
 mod kubernetes;
+mod maintenance;
 mod members;
 mod optional;
 mod read;
@@ -48,6 +49,7 @@ pub use credentials::{Authority, CertificateTemplate, ComponentCredentials, Shar
 pub use custom_checks::{custom_check_file, custom_check_name};
 pub(crate) use kubernetes::object_name;
 pub use kubernetes::{DeclaredUser, KubernetesComponent, KubernetesStack};
+pub use maintenance::Maintenance;
 pub use members::MemberScripts;
 pub use restarts::RestartTriggers;
 pub use setting::{Setting, SettingType};
@@ -100,6 +102,8 @@ pub struct Stack {
     pub alerts: Alerts,
     /// The blueprint's `https` section, which [`Stack::with_sections`] adds.
     pub https: Option<Https>,
+    /// The maintenance window and the exempt sites, which [`Stack::with_sections`] adds.
+    pub maintenance: Maintenance,
     /// The path of each `component.yaml`.
     pub(crate) component_files: BTreeMap<ComponentName, String>,
     /// The boot wave of each component, starting at 1: one more than the highest wave of its dependencies.
@@ -425,7 +429,7 @@ impl Component {
 }
 
 impl Stack {
-    /// Provides the template variables `backup`, `alerts` and `https`, and gives the secrets of those sections of the
+    /// Provides the template variables `backup`, `alerts`, `https` and `maintenance`, and gives the secrets of those sections of the
     /// blueprint to the components that use them. Disables the alert relay if it has no receiver.
     #[must_use]
     pub fn with_sections(mut self, blueprint: &Blueprint) -> Self {
@@ -433,7 +437,13 @@ impl Stack {
         if self.kubernetes && !alerts.has_receiver() {
             self.disable(&KubernetesComponent::AlertRelay.name());
         }
-        Self { backup: backup.clone(), alerts: alerts.clone(), https: https.clone(), ..self }
+        Self {
+            backup: backup.clone(),
+            alerts: alerts.clone(),
+            https: https.clone(),
+            maintenance: Maintenance::of(blueprint),
+            ..self
+        }
     }
 
     /// The ports of all components that nodes of this kind run.

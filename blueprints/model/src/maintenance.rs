@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::Timestamp;
 
+/// A stack rewrites this file every few seconds while its node has the turn to reboot.
+pub const REBOOT_TURN_FILE: &str = "/run/castrum/reboot-turn";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MaintenanceWindow {
     /// When the window opens, as a cron expression in UTC.
@@ -14,12 +17,16 @@ pub struct MaintenanceWindow {
 }
 
 impl MaintenanceWindow {
-    /// When the window opened; `None` if it is closed at `now`.
-    pub fn opened_at(&self, now: Timestamp) -> Option<Timestamp> {
+    /// When the window last opened, whether or not it is still open at `now`.
+    pub fn last_opening(&self, now: Timestamp) -> Option<Timestamp> {
         let time = Offset::UTC.to_datetime(jiff::Timestamp::from_second((now.0 / 1000).cast_signed()).ok()?);
         let opened = self.schedule.parse::<Cron>().ok()?.find_previous_occurrence(&time, true).ok()?;
-        let opened = Timestamp(Offset::UTC.to_timestamp(opened).ok()?.as_millisecond().try_into().ok()?);
-        (now.since(opened) < u64::from(self.duration_seconds) * 1000).then_some(opened)
+        Some(Timestamp(Offset::UTC.to_timestamp(opened).ok()?.as_millisecond().try_into().ok()?))
+    }
+
+    /// When the window opened; `None` if it is closed at `now`.
+    pub fn opened_at(&self, now: Timestamp) -> Option<Timestamp> {
+        self.last_opening(now).filter(|opened| now.since(*opened) < u64::from(self.duration_seconds) * 1000)
     }
 
     pub fn is_open(&self, now: Timestamp) -> bool {

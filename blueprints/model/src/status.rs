@@ -67,6 +67,9 @@ pub struct NodeStatus {
     /// Whether installed updates take effect only after a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_required: bool,
+    /// Whether the node is about to reboot in the maintenance window.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_reboot_turn: bool,
     /// The state of the tunnel; `None` unless it runs.
     pub wireguard: Option<wireguard::Report>,
     /// An error that prevents the whole node from converging.
@@ -109,6 +112,7 @@ impl NodeStatus {
             availability: None,
             updating_os: false,
             reboot_required: false,
+            has_reboot_turn: false,
             wireguard: None,
             problem: None,
             problem_since: None,

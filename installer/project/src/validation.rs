@@ -39,6 +39,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     problems.extend(check_backup(blueprint, stack));
     problems.extend(stack.check_alerts(&blueprint.stack));
     problems.extend(stack.check_https());
+    problems.extend(stack.check_os_updates(blueprint));
     problems.extend(check_administrators(blueprint));
 
     let mut default_pools = BTreeMap::new();

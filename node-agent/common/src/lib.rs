@@ -1,5 +1,6 @@
-//! Code that Castrum's programs share: TLS, name resolution and atomic writes.
+//! Code that Castrum's programs share: TLS, name resolution, atomic writes and the search for replaced libraries.
 
 pub mod atomic;
+pub mod libraries;
 pub mod nss;
 pub mod tls;

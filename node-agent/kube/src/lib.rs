@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use castrum_kube_control_plane::{apply, container_runtime, containers, drain, etcd, nodes, registration};
+use castrum_kube_control_plane::{
+    apply, container_runtime, containers, drain, etcd, maintenance, nodes, registration,
+};
 use castrum_kube_ingress as ingress;
 use castrum_kube_network::{firewall, load_balancer, peers, pod_network, policy, probe, wireguard};
 use castrum_kube_observability::{aggregated_api, alerts, logs, metrics};
@@ -47,6 +49,8 @@ enum Role {
     IngressGateway(ingress::Args),
     /// Report the sizes of local volumes, and where they could move
     InspectVolumes(tls::TlsFiles),
+    /// Install the security updates of this node's distribution once
+    InstallOsUpdates,
     /// Give Services of the type `LoadBalancer` their addresses and ports
     LoadBalancer(load_balancer::allocation::Args),
     /// Forward the ports of those Services on this ingress node
@@ -66,6 +70,8 @@ enum Role {
     NodeMetadata(nodes::Args),
     /// Serve the resource metrics API, and the logs and figures of namespaces, through the API server
     ObservabilityApi(aggregated_api::Args),
+    /// Start this node's daily updates, and reboot it in its turn
+    OsUpdates(maintenance::node::Args),
     /// Send the addresses and the public keys of the cluster's machines to all nodes
     PeerServer(peers::PeerArgs),
     /// Compile the network policies into rules for each node
@@ -74,6 +80,8 @@ enum Role {
     Probe(probe::Args),
     /// Create a local volume for each pending claim, and coordinate the moves of volumes
     ProvisionVolumes,
+    /// Give the nodes their turns to reboot, and drain each before
+    Reboots(maintenance::coordinator::Args),
     /// Restart the kubelet if its Node was deleted, and report its readiness for load balancers
     Registration(registration::Args),
     /// Serve, store and replicate container images
@@ -112,6 +120,7 @@ async fn run(role: Role) -> Result<()> {
         Role::Firewall(args) => firewall::run(args).await,
         Role::IngressGateway(args) => ingress::run(args).await,
         Role::InspectVolumes(tls) => volumes::inspect::run(&tls).await,
+        Role::InstallOsUpdates => maintenance::packages::install(),
         Role::LoadBalancer(args) => load_balancer::allocation::run(args).await,
         Role::LoadBalancerPorts(args) => load_balancer::forwarding::run(args).await,
         Role::LocalVolumes(args) => volumes::node::run(args).await,
@@ -121,10 +130,12 @@ async fn run(role: Role) -> Result<()> {
         Role::NetworkPolicy(args) => policy::node::run(args).await,
         Role::NodeMetadata(args) => nodes::run(args).await,
         Role::ObservabilityApi(args) => aggregated_api::run(args).await,
+        Role::OsUpdates(args) => maintenance::node::run(args).await,
         Role::PeerServer(args) => peers::serve(args).await,
         Role::PolicyServer(args) => policy::server::run(args).await,
         Role::Probe(args) => probe::run(args).await,
         Role::ProvisionVolumes => volumes::provisioner::run().await,
+        Role::Reboots(args) => maintenance::coordinator::run(args).await,
         Role::Registration(args) => registration::run(args).await,
         Role::Registry(args) => registry::run(args).await,
         Role::RemoveNode { node } => drain::remove(&node).await,

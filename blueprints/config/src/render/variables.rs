@@ -52,6 +52,7 @@ pub(super) fn constants(
         "components": components,
         "groups": read.contains("groups").then(|| groups(blueprint, stack)),
         "https": stack.https,
+        "maintenance": stack.maintenance,
         "settings": stack.settings(name.as_str(), config),
         "store": store(name),
         "config": format!("{ACTIVE_DIR}/{name}/config"),

@@ -77,6 +77,7 @@ impl Stack {
             backup: None,
             alerts: Alerts::default(),
             https: None,
+            maintenance: super::Maintenance::default(),
             component_files,
             waves,
             templates,

@@ -261,6 +261,12 @@ fn inputs(
         inputs.insert("https.caFile".to_owned(), json!(trusted.map(Digest::of_json)));
     }
 
+    if read.contains("maintenance") {
+        let window = stack.maintenance.window.as_ref();
+        let text = window.map(|window| format!("{} for {} s", window.schedule, window.duration_seconds));
+        inputs.insert("maintenance".to_owned(), json!(text));
+    }
+
     if read.contains("node.host") {
         for (group, field, value) in castrum_config::host_variables::recorded_variables(groups) {
             if read.contains(&format!("node.host.{field}")) {

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use castrum_common::libraries::request_reboot_if_replaced;
+use castrum_model::maintenance::REBOOT_TURN_FILE;
 use castrum_model::names::ComponentName;
 use castrum_model::os::OS_UPDATE_SECONDS;
 
@@ -12,6 +14,8 @@ use crate::paths::Paths;
 
 /// How long systemd may take to stop the node agent for a reboot.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_mins(10);
+/// An older [`REBOOT_TURN_FILE`] is from a process that has stopped.
+const MAX_TURN_AGE: Duration = Duration::from_mins(2);
 /// Writes the boot ID `$2` to the file `$1`, and reboots.
 const REBOOT: &str = r#"printf %s "$2" >"$1"; sync; systemctl reboot || { rm "$1"; exit 1; }"#;
 
@@ -27,6 +31,8 @@ pub(super) async fn update_os(paths: &Paths) -> Result<(), ScriptError> {
     let lock: ComponentName = "castrum-os-update".parse().expect("a valid name");
     run(paths, &lock, shell(include_str!("os_update.sh")), Duration::from_secs(OS_UPDATE_SECONDS.into()))
         .await?;
+    request_reboot_if_replaced(paths.root())
+        .map_err(|error| ScriptError::Failed(format!("cannot look for replaced libraries: {error}")))?;
     if !is_reboot_required(paths) {
         return Ok(());
     }
@@ -51,6 +57,11 @@ pub(crate) fn is_reboot_required(paths: &Paths) -> bool {
     };
     paths.at("/run/reboot-required").exists()
         || fs::read_dir(paths.at("/boot")).is_ok_and(|entries| entries.flatten().any(is_new_kernel))
+}
+
+pub(crate) fn has_reboot_turn(paths: &Paths) -> bool {
+    let modified = fs::metadata(paths.at(REBOOT_TURN_FILE)).and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|time| time.elapsed().unwrap_or_default() < MAX_TURN_AGE)
 }
 
 #[cfg(test)]

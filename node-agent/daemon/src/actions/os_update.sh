@@ -29,8 +29,3 @@ else
     echo "the node has neither apt nor dnf" >&2
     exit 1
 fi
-
-# A running process keeps the old version of a library.
-if grep -qsE ' (/usr)?/lib(64)?/.*\.so.* \(deleted\)$' /proc/[0-9]*/maps; then
-    touch /run/reboot-required
-fi

@@ -359,6 +359,7 @@ impl TestCluster {
             availability: None,
             updating_os: false,
             reboot_required: false,
+            has_reboot_turn: false,
             wireguard: None,
             problem: None,
             problem_since: None,

@@ -18,6 +18,7 @@ pub mod observability;
 pub mod pods;
 pub mod pulls;
 pub mod quantity;
+pub mod reboots;
 pub mod records;
 pub mod replicas;
 pub mod requests;

@@ -8,7 +8,9 @@ use castrum_kube_runtime::api::{
     self, MergePatch, NodeSpecPatch, delete_object, ignore_race, is_cordoned, node_selector,
 };
 use castrum_kube_runtime::controller::list_with;
-use castrum_kube_runtime::eviction::{CORDON_ANNOTATION, evict, is_cordoned_for_move};
+use castrum_kube_runtime::eviction::{
+    CORDON_ANNOTATION, evict, is_cordoned_for_move, is_cordoned_for_reboot,
+};
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -36,7 +38,7 @@ pub enum Availability {
 fn cordon_patch(node: &Node, availability: Availability) -> Option<MergePatch> {
     let cordon = availability != Availability::Active;
     let is_needed = if cordon {
-        !is_cordoned(node) || is_cordoned_for_move(node)
+        !is_cordoned(node) || is_cordoned_for_move(node) || is_cordoned_for_reboot(node)
     } else {
         node.annotations().contains_key(CORDON_ANNOTATION)
     };
@@ -51,6 +53,16 @@ fn is_workload(pod: &Pod) -> bool {
     let mut owners = pod.owner_references().iter();
     let is_daemon = owners.any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
     !is_daemon && !pod.annotations().contains_key("kubernetes.io/config.mirror")
+}
+
+/// The pods that a drain of `node` must still remove.
+pub(crate) async fn workloads(client: &Client, node: &Node) -> Result<Vec<Pod>> {
+    let name = node.name_any();
+    let unfinished = format!("spec.nodeName={name},status.phase!=Succeeded,status.phase!=Failed");
+    let pods = list_with(Api::<Pod>::all(client.clone()), &ListParams::default().fields(&unfinished)).await;
+    let mut pods = pods.with_context(|| format!("failed to drain {name}"))?;
+    pods.retain(is_workload);
+    Ok(pods)
 }
 
 fn describe_long_grace_period(pod: &Pod) -> Option<String> {
@@ -98,11 +110,7 @@ pub async fn set(name: &str, availability: Availability, needs_leader: bool) -> 
         return Ok(());
     }
 
-    let unfinished =
-        format!("spec.nodeName={},status.phase!=Succeeded,status.phase!=Failed", node.name_any());
-    let pods = list_with(Api::<Pod>::all(client.clone()), &ListParams::default().fields(&unfinished)).await;
-    let mut pods = pods.with_context(|| format!("failed to drain {name}"))?;
-    pods.retain(is_workload);
+    let mut pods = workloads(&client, &node).await?;
     println!("workloads {}", pods.len());
     if !api::is_node_ready(&node) {
         println!("down");
@@ -117,7 +125,7 @@ pub async fn set(name: &str, availability: Availability, needs_leader: bool) -> 
 }
 
 /// Requests each eviction once, and describes one that was refused.
-async fn evict_all(client: &Client, pods: &[Pod], needs_leader: bool) -> Result<Option<String>> {
+pub(crate) async fn evict_all(client: &Client, pods: &[Pod], needs_leader: bool) -> Result<Option<String>> {
     if pods.is_empty() {
         return Ok(None);
     }
@@ -169,7 +177,7 @@ pub async fn remove(name: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use castrum_kube_runtime::api::from_yaml;
-    use castrum_kube_runtime::eviction::CORDONED_FOR_MOVE;
+    use castrum_kube_runtime::eviction::{CORDONED_FOR_MOVE, CORDONED_FOR_REBOOT};
 
     use super::*;
 
@@ -188,6 +196,8 @@ mod tests {
 
         let by_move = by_castrum.replace("'true'", CORDONED_FOR_MOVE);
         assert!(change(&by_move, Availability::Cordoned).is_some(), "the cordon must outlast the move");
+        let by_reboot = by_castrum.replace("'true'", CORDONED_FOR_REBOOT);
+        assert!(change(&by_reboot, Availability::Cordoned).is_some(), "the cordon must outlast the reboot");
     }
 
     #[test]

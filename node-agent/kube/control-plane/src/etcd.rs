@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use castrum_kube_runtime::tls::TlsFiles;
 
-use client::{Etcd, Member, peer_url};
+pub(crate) use client::Etcd;
+use client::{Member, peer_url};
 
 #[derive(clap::Args)]
 pub struct Args {

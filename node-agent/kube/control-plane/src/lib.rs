@@ -5,6 +5,7 @@ pub mod container_runtime;
 pub mod containers;
 pub mod drain;
 pub mod etcd;
+pub mod maintenance;
 pub mod nodes;
 mod readiness;
 pub mod registration;

@@ -18,11 +18,17 @@ use crate::status::describe;
 pub const CORDON_ANNOTATION: &str = "castrum.internal/cordoned";
 /// The value of [`CORDON_ANNOTATION`] for a cordon that ends with a volume move.
 pub const CORDONED_FOR_MOVE: &str = "volume-move";
+/// The value of [`CORDON_ANNOTATION`] for a cordon that ends with the node's turn to reboot.
+pub const CORDONED_FOR_REBOOT: &str = "reboot";
 /// Longer than the default timeout of an admission webhook, so that the error names the webhook.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub fn is_cordoned_for_move(node: &Node) -> bool {
     node.annotations().get(CORDON_ANNOTATION).is_some_and(|value| value == CORDONED_FOR_MOVE)
+}
+
+pub fn is_cordoned_for_reboot(node: &Node) -> bool {
+    node.annotations().get(CORDON_ANNOTATION).is_some_and(|value| value == CORDONED_FOR_REBOOT)
 }
 
 /// Explains a failed eviction (<https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>).

@@ -233,6 +233,7 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         agent_version: "0.1.0".to_owned(),
         updating_os: false,
         reboot_required: false,
+        has_reboot_turn: false,
         wireguard: None,
         agent: Some(case.desired.agent(name).digest.clone()),
         failed_agent_update: None,

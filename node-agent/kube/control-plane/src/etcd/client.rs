@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use futures_util::future::join_all;
 use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
@@ -143,6 +144,14 @@ impl Etcd {
     pub async fn is_available(&self, member: &Member) -> bool {
         let Some(peer) = self.of(member) else { return false };
         peer.status().await.is_ok_and(|status| !status.leader.is_empty())
+    }
+
+    /// The number of members. `None` unless each of them votes and is available.
+    pub async fn available_voters(&self) -> Option<usize> {
+        let members = self.members().await.ok()?;
+        let available = join_all(members.iter().map(|member| self.is_available(member))).await;
+        let is_whole = !available.contains(&false) && !members.iter().any(|member| member.is_learner);
+        is_whole.then_some(members.len())
     }
 
     pub async fn members(&self) -> Result<Vec<Member>> {
