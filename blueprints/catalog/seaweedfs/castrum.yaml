@@ -7,7 +7,7 @@ images:
     layers:
       - deb:
           release: trixie
-          packages: [busybox-static, etcd-client, etcd-server, openssl]
+          packages: [busybox-static, e2fsprogs, etcd-client, etcd-server, openssl]
           without: [adduser, init-system-helpers, openssl-provider-legacy]
           drop: [usr/bin/etcdutl, usr/lib/*/gconv]
           links: {usr/bin/sh: busybox}

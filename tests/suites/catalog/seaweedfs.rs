@@ -5,7 +5,7 @@ use std::process::Command;
 use castrum_tests::moto;
 use serde_json::json;
 
-use super::{back_up_and_verify, install, restore, secret_value, shell};
+use super::{back_up_and_verify, backups, install, restore, secret_value, shell};
 use crate::kubernetes::http::{curl, curl_from};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
@@ -40,7 +40,19 @@ pub(super) fn seaweedfs(world: &TestCluster) {
     assert_eq!(curl(world, &[&format!("{endpoint}/photos/before")]).status, 403);
     assert_internal_ports_need_a_certificate(world);
 
+    for ordinal in 0..3 {
+        let unflushed = "lsattr /data/volumes >/tmp/attributes; ! grep -v '^[^ ]*S' /tmp/attributes";
+        shell(world, &format!("pod/s3-node-{ordinal}"), unflushed).expect("only synchronous files");
+    }
+
     back_up_and_verify(world, "s3");
+    let stored = backups(world, &["list"]);
+    let of_pods = stored
+        .iter()
+        .filter(|backup| backup["name"].as_str().is_some_and(|name| name.contains("data-s3-node-")));
+    let instants: Vec<_> = of_pods.map(|backup| backup["taken_at"].as_u64().expect("a time")).collect();
+    assert_eq!(instants, [instants[0]; 3]);
+
     restore(world, "s3", "s3-node-0");
     world.await_field("statefulset/s3-node", "{.status.readyReplicas}", "3");
     s3("get", "before");

@@ -29,7 +29,7 @@ all_are_copied() {
   done
 }
 
-# Each volume is backed up at another instant, perhaps under other host names, so copied files must not take part in
+# Copied files may be older than those of the other pods, and have other host names, so they must not take part in
 # Raft. This pod gets the metadata from a running majority. If all pods have copies, the first starts a new cluster.
 replace_copied_member() {
   nc -ll -p $copied_port -e true &

@@ -18,6 +18,10 @@ until etcdctl --endpoints=127.0.0.1:2378 put filer.store.id etcd >/dev/null 2>&1
 done
 
 mkdir -p /data/master /data/volumes
+# SeaweedFS 4.18 cannot flush the writes of its S3 gateway: the rule `fs.configure -fsync` covers only uploads through the
+# filer, and neither the replica nor the index. With this attribute, which new files inherit, the kernel flushes every write.
+chattr -R +S /data/volumes || echo "warning: the volume's file system has no synchronous files, so writes are not flushed"
+
 # Every bucket needs volumes of its own, so free disk space is the limit and not their number.
 exec weed -config_dir=/config -logtostderr server -ip="$self" -ip.bind=0.0.0.0 \
   -master.port=$((9333 + ordinal)) -master.dir=/data/master -master.peers="${masters#,}" \

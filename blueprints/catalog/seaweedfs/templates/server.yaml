@@ -16,7 +16,8 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- include "castrum.labels" $node | nindent 6 }}
-{{ include "castrum.statefulSet" (merge (dict "replicas" .Values.replicas "spread" true "architecture" "amd64") $node) }}
+{{- $annotations := dict "castrum.internal/backup-group" .Release.Name }}
+{{ include "castrum.statefulSet" (merge (dict "annotations" $annotations "replicas" .Values.replicas "spread" true "architecture" "amd64") $node) }}
       initContainers:
         - name: certificate
           command: [sh, -eu, /config/certificate.sh]

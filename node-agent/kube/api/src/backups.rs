@@ -25,6 +25,8 @@ pub const VERIFY_NAMESPACE: &str = "castrum-verify";
 
 /// On a claim, or on a pod for all its claims: `freeze` (the default), `live` or `skip`.
 pub const MODE_ANNOTATION: &str = "castrum.internal/backup";
+/// On a pod: a name. The claims of a namespace's pods with the same name are backed up at one instant.
+pub const GROUP_ANNOTATION: &str = "castrum.internal/backup-group";
 /// On a claim or its pod: how long the pods may stay frozen, such as `30s`.
 pub const MAX_PAUSE_ANNOTATION: &str = "castrum.internal/backup-max-pause";
 /// On a claim or its pod: a script for `sh -ec`, or a command as a JSON array, that tests restored files.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::backups::GROUP_ANNOTATION;
 pub use castrum_kube_api::claims::Claim;
 use castrum_kube_api::claims::{ClaimUsers, bound_volume, join};
 use castrum_kube_runtime::controller::{self, Lenient, find};
@@ -67,11 +68,13 @@ async fn read_users(api: Api<Pod>) -> Result<ClaimUsers> {
     }
 }
 
-/// Splits claims into the groups that scheduled pods connect, directly or through other claims.
+/// Splits claims into the groups that scheduled pods connect: directly, through other claims, or by an annotation.
 pub fn connected(claims: Vec<Claim>) -> Vec<Vec<Claim>> {
     let mut groups: Vec<(BTreeSet<String>, Vec<Claim>)> = Vec::new();
     for claim in claims {
         let mut users: BTreeSet<_> = claim.scheduled_pods().filter_map(|(pod, _)| pod.uid()).collect();
+        let declared = claim.scheduled_pods().filter_map(|(pod, _)| pod.annotations().get(GROUP_ANNOTATION));
+        users.extend(declared.map(|group| format!("{}/{group}", claim.name.namespace)));
         let joined: Vec<_> = groups.extract_if(.., |group| !group.0.is_disjoint(&users)).collect();
 
         let mut members = Vec::new();
@@ -100,6 +103,20 @@ mod tests {
     use itertools::Itertools as _;
 
     use super::*;
+
+    #[test]
+    fn annotation_joins_the_claims_of_replicas_within_their_namespace() {
+        let mut claims = ["a", "b", "c"].map(|name| {
+            let metadata = format!("{{uid: {name}, annotations: {{{GROUP_ANNOTATION}: store}}}}");
+            let pods = format!("[{{metadata: {metadata}, spec: {{nodeName: {name}}}}}]");
+            example(&format!("metadata: {{name: {name}}}"), &pods)
+        });
+        claims[2].name.namespace = "other".to_owned();
+
+        let groups = connected(claims.into());
+        let names = groups.iter().map(|group| group.iter().map(|claim| &claim.name.name).join(""));
+        assert_eq!(names.collect_vec(), ["ab", "c"]);
+    }
 
     #[test]
     fn shared_claim_joins_the_claims_of_both_pods() {

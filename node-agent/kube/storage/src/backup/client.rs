@@ -10,14 +10,16 @@ use castrum_backup::restic::{Permission, Server};
 use castrum_kube_runtime::wire::{self, ClientStream};
 use castrum_model::backup::ResticSnapshot;
 use castrum_model::names::{NodeName, Timestamp};
-use futures_util::future::join;
+use futures_util::future::{join, try_join_all};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufRead, AsyncWriteExt as _, BufReader};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::messages::explain;
-use super::worker::protocol::{self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request};
+use super::worker::protocol::{
+    self, BARRIERS, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request,
+};
 pub use super::worker::protocol::{Damaged, NoRoom, ResticAction, Source};
 pub use crate::volumes::location::FileLocation;
 
@@ -39,24 +41,6 @@ pub struct Worker {
 impl Worker {
     pub async fn inventory(&self) -> Result<NodeVolumes> {
         self.call(&Request::Inventory, CALL_TIMEOUT).await
-    }
-
-    /// Captures the volumes at one instant. The inner error tells why the node cannot do that, with a hint.
-    pub async fn clone_volumes(
-        &self,
-        locations: &[FileLocation],
-        max_pause: Duration,
-    ) -> Result<Result<Clones, String>> {
-        let requested_at = castrum_backup::now();
-        let mut connection = self.send(&Request::Clone { locations: locations.to_vec(), max_pause }).await?;
-        let report: Result<CloneReport, String> = self.receive(&mut connection).await?;
-
-        Ok(report.map(|CloneReport { delay, pause, sources }| {
-            // Retention depends on this time, so the node's clock has no say.
-            let delay = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-            let taken_at = requested_at.plus(delay).min(castrum_backup::now());
-            Clones { taken_at, pause, sources, worker: self.clone(), connection, loss: None }
-        }))
     }
 
     /// Freezes the node's pods that mount the volumes, for at most `max_pause`.
@@ -188,13 +172,72 @@ impl Worker {
     }
 }
 
+/// Captures the volumes of each worker, all at one instant. The inner error tells why a node cannot do that, with a hint.
+pub async fn clone_volumes(
+    shares: &[(Worker, Vec<FileLocation>)],
+    max_pause: Duration,
+) -> Result<Result<Vec<Clones>, String>> {
+    let requested_at = castrum_backup::now();
+    let has_peers = shares.len() > 1;
+    let requests = shares.iter().map(async |(worker, locations)| {
+        let connection =
+            worker.send(&Request::Clone { locations: locations.clone(), max_pause, has_peers }).await?;
+        anyhow::Ok((worker.clone(), connection))
+    });
+    let mut connections = try_join_all(requests).await?;
+
+    let barriers = if has_peers { BARRIERS } else { 0 };
+    for _ in 0..barriers {
+        if let Err(cause) = pass_barrier(&mut connections).await? {
+            return Ok(Err(cause));
+        }
+    }
+
+    let mut clones = Vec::new();
+    for (worker, mut connection) in connections {
+        let report: Result<CloneReport, String> = worker.receive(&mut connection).await?;
+        let CloneReport { delay, pause, sources } = match report {
+            Ok(report) => report,
+            Err(cause) => return Ok(Err(cause)),
+        };
+
+        // Retention depends on this time, so the node's clock has no say.
+        let delay = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        let taken_at = requested_at.plus(delay).min(castrum_backup::now());
+        clones.push(Clones { taken_at, pause, sources, worker, connection, loss: None });
+    }
+    Ok(Ok(clones))
+}
+
+/// Waits until all workers have reached their next barrier, and lets them continue.
+async fn pass_barrier(connections: &mut [(Worker, Box<ClientStream>)]) -> Result<Result<(), String>> {
+    for (worker, connection) in &mut *connections {
+        match worker.receive::<Option<Result<CloneReport, String>>>(connection).await? {
+            None => {}
+            Some(Err(cause)) => return Ok(Err(cause)),
+            Some(Ok(_)) => {
+                return Ok(Err(format!(
+                    "{} has not waited for the other nodes: run `castrum apply`",
+                    worker.node
+                )));
+            }
+        }
+    }
+
+    for (worker, connection) in connections {
+        connection.write_u8(0).await.with_context(|| worker.disconnected())?;
+        connection.flush().await.with_context(|| worker.disconnected())?;
+    }
+    Ok(Ok(()))
+}
+
 /// The files of several volumes at one instant. The node deletes them when this value is dropped.
 pub struct Clones {
     pub taken_at: Timestamp,
     /// How long the pods were frozen.
     pub pause: Duration,
     sources: Vec<Source>,
-    worker: Worker,
+    pub worker: Worker,
     connection: Box<ClientStream>,
     /// Why the node has deleted the clones early.
     loss: Option<Failure>,

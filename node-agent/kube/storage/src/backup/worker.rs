@@ -12,6 +12,7 @@ mod wrappers;
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,8 @@ use castrum_kube_runtime::server::accept_tls;
 use castrum_kube_runtime::tls::TlsFiles;
 use castrum_kube_runtime::wire::{self, ServerStream};
 use serde::Serialize;
-use tokio::io::{AsyncReadExt as _, AsyncWrite, BufReader, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, BufReader, ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -90,8 +92,11 @@ async fn respond(args: Arc<Args>, mut stream: ServerStream) -> Result<()> {
     let (mut input, mut output) = tokio::io::split(stream);
     match request {
         Request::Inventory => reply(&mut output, args.volumes()).await,
-        Request::Clone { locations, max_pause } => {
-            while_connected(&mut input, hold_clones(&args, locations, max_pause, &mut output)).await
+        Request::Clone { locations, max_pause, has_peers } => {
+            let (barrier, arrivals) = mpsc::unbounded_channel();
+            let capture = clone::capture(&args, locations, max_pause, has_peers.then_some(barrier));
+            let captured = relay_barriers(capture, arrivals, &mut input, &mut output).await?;
+            while_connected(&mut input, hold_clones(captured, &mut output)).await
         }
         Request::Freeze { locations, max_pause } => hold_freeze(locations, max_pause, input, output).await,
         Request::Restic { password, action } => relay_restic(&args, password, action, input, output).await,
@@ -120,13 +125,30 @@ async fn while_connected(
     }
 }
 
-async fn hold_clones(
-    args: &Args,
-    locations: Vec<FileLocation>,
-    max_pause: Duration,
-    output: &mut WriteHalf<ServerStream>,
-) -> Result<()> {
-    match clone::capture(args, locations, max_pause).await {
+/// Runs `work`, and lets it pass each barrier when the controller says that all nodes have reached it.
+async fn relay_barriers<T>(
+    work: impl Future<Output = T>,
+    mut arrivals: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
+    input: &mut (impl AsyncRead + Unpin),
+    output: &mut (impl AsyncWrite + Unpin),
+) -> Result<T> {
+    let mut work = pin!(work);
+    loop {
+        let waiting = tokio::select! {
+            biased;
+            _ = input.read_u8() => bail!("the controller has closed the connection"),
+            result = &mut work => return Ok(result),
+            Some(waiting) = arrivals.recv() => waiting,
+        };
+
+        reply(&mut *output, Ok(())).await?;
+        input.read_u8().await.context("the controller has closed the connection")?;
+        let _ = waiting.send(());
+    }
+}
+
+async fn hold_clones(captured: Result<clone::Captured>, output: &mut WriteHalf<ServerStream>) -> Result<()> {
+    match captured {
         Ok(Ok((report, clones))) => {
             reply(output, Ok(Ok::<_, String>(report))).await?;
             // Pods keep writing, and each block that they overwrite is no longer shared with a reflinked clone.

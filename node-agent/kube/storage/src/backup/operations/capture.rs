@@ -10,14 +10,18 @@ use castrum_model::backup::{Consistency, ResticSnapshot};
 use castrum_model::names::{NodeName, Timestamp};
 use futures_util::future::try_join_all;
 use itertools::Itertools as _;
+use tokio::time::sleep;
 
 use crate::backup::claims::Claim;
-use crate::backup::client::{Clones, NoRoom, Source};
+use crate::backup::client::{Clones, NoRoom, Source, clone_volumes};
 use crate::backup::cluster::Cluster;
 use crate::backup::csi;
 use crate::backup::messages::{clean, explain};
 use crate::backup::mount::{self, Mount};
 use crate::backup::options::{self, BackupMode};
+
+/// The time before several nodes try again, in which a pod that has disturbed them can finish starting or ending.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Dropping it deletes the clones, the snapshots and the helper pods.
 pub struct Capture {
@@ -29,10 +33,9 @@ pub struct Capture {
 
 enum Method {
     /// The mounts are those of copies.
-    Snapshots {
-        _kept: Vec<csi::Snapshot>,
-    },
-    Clones(Box<Clones>),
+    Snapshots { _kept: Vec<csi::Snapshot> },
+    /// One for each node.
+    Clones(Vec<Clones>),
     /// With the cause, unless the owner has asked for it.
     Live(Option<String>),
 }
@@ -61,13 +64,13 @@ impl Capture {
             return Ok(Self { taken_at: now(), method: Method::Live(None), mounts });
         }
 
-        if nodes.len() <= 1 && mounts.iter().map(|mount| &mount.worker.node).all_equal() {
-            let worker = mounts.first().context("there is no claim")?.worker.clone();
-            let locations = mounts.iter().map(|mount| mount.location.clone()).collect_vec();
-            match worker.clone_volumes(&locations, options::max_pause(claims)).await? {
+        let is_on_one_node = |claim: &&Claim| claim.scheduled_pods().map(|(_, node)| node).all_equal();
+        if claims.iter().all(is_on_one_node) {
+            match clone_mounts(&mounts, options::max_pause(claims)).await? {
                 Ok(clones) => {
-                    let taken_at = clones.taken_at;
-                    return Ok(Self { taken_at, method: Method::Clones(Box::new(clones)), mounts });
+                    let taken_at =
+                        clones.iter().map(|own| own.taken_at).max().context("there is no claim")?;
+                    return Ok(Self { taken_at, method: Method::Clones(clones), mounts });
                 }
                 Err(cause) => causes.push(cause),
             }
@@ -102,21 +105,43 @@ impl Capture {
         repository: &Repository,
         progress: &dyn Fn(u64),
     ) -> Result<(ResticSnapshot, Consistency)> {
+        let mount = &self.mounts[index];
         let consistency = match &mut self.method {
             Method::Snapshots { .. } => Consistency::Snapshot,
             Method::Live(cause) => Consistency::Live { cause: cause.clone() },
-            Method::Clones(clones) => {
+            Method::Clones(all) => {
+                let node = &mount.worker.node;
+                let clones =
+                    all.iter_mut().find(|own| own.worker.node == *node).context("the node has no clones")?;
+                let position = self.mounts[..index].iter().filter(|other| other.worker.node == *node).count();
+
                 let pause_millis = u64::try_from(clones.pause.as_millis()).unwrap_or(u64::MAX);
-                match clones.back_up(index, repository, progress).await {
+                match clones.back_up(position, repository, progress).await {
                     Err(error) if error.is::<NoRoom>() => Consistency::Live { cause: Some(explain(&error)) },
                     files => return Ok((files?, Consistency::Frozen { pause_millis })),
                 }
             }
         };
 
-        let mount = &self.mounts[index];
         let source = Source::Live(mount.location.clone());
         let files = mount.worker.back_up(source, repository, progress).await?;
         Ok((files, consistency))
     }
+}
+
+/// Each node gets its locations in the order of `mounts`.
+async fn clone_mounts(mounts: &[Mount], max_pause: Duration) -> Result<Result<Vec<Clones>, String>> {
+    let mut shares = Vec::new();
+    for worker in mounts.iter().map(|mount| &mount.worker).unique_by(|worker| worker.node.clone()) {
+        let own = mounts.iter().filter(|mount| mount.worker.node == worker.node);
+        shares.push((worker.clone(), own.map(|mount| mount.location.clone()).collect_vec()));
+    }
+
+    // A single node repeats its own attempts.
+    let cloned = clone_volumes(&shares, max_pause).await?;
+    if cloned.is_ok() || shares.len() == 1 {
+        return Ok(cloned);
+    }
+    sleep(RETRY_DELAY).await;
+    clone_volumes(&shares, max_pause).await
 }

@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_api::backups::{Outcome, RestoreItem, StagedVolume};
 use castrum_model::backup::{BackupSubject, ClaimBackup};
-use castrum_model::names::Timestamp;
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::volumes::ClaimName;
 
 use super::nodes::{self, Demand};
@@ -29,8 +29,10 @@ impl Target<'_> {
         files.backup.claim().with_context(|| format!("`{}` is not the backup of a claim", files.backup.name))
     }
 
-    fn instant(&self) -> Option<(&str, Timestamp)> {
-        Some((self.name.namespace.as_str(), self.files.as_ref()?.backup.taken_at))
+    /// The claims of one pod share this. Those of replicas can share the time, but must not return to one node.
+    fn instant(&self) -> Option<(&str, Timestamp, &NodeName)> {
+        let backup = &self.files.as_ref()?.backup;
+        Some((self.name.namespace.as_str(), backup.taken_at, &backup.node))
     }
 
     fn demand(&self, all: &[Self]) -> Demand {

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use castrum_kube_api::backups::{MAX_PAUSE_ANNOTATION, MODE_ANNOTATION};
 use castrum_kube_runtime::status::describe;
+use tokio::sync::{mpsc, oneshot};
 
 use super::copy::TreeCopy;
 use super::freeze::{Disturbed, Freeze, TooSlow};
-use super::protocol::{CloneReport, NoRoom, Source};
+use super::protocol::{BARRIERS, CloneReport, NoRoom, Source};
 use super::scratch::{self, Scratch};
 use super::{Args, POLL_INTERVAL};
 use crate::volumes::flush::{Flush, tracks_changes};
@@ -31,12 +32,17 @@ const SHORT_PASS: Duration = Duration::from_millis(200);
 /// The time for pods to finish starting or ending. Between two freezes, it also lets their probes succeed.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// Returns the report and the directories of the clones. The inner error tells why there are none, with a hint.
+/// The report and the directories of the clones, or why there are none, with a hint.
+pub(super) type Captured = Result<(CloneReport, Vec<Scratch>), String>;
+/// A capture sends here the means to wake it, and waits until the other nodes have come as far.
+type Barrier = mpsc::UnboundedSender<oneshot::Sender<()>>;
+
 pub(super) async fn capture(
     args: &Args,
     locations: Vec<FileLocation>,
     max_pause: Duration,
-) -> Result<Result<(CloneReport, Vec<Scratch>), String>> {
+    barrier: Option<Barrier>,
+) -> Result<Captured> {
     let requested = Instant::now();
     // The previous clones may still take room.
     scratch::sweep(&args.scratch_parents()).await;
@@ -51,7 +57,7 @@ pub(super) async fn capture(
     }
 
     let captured = tree::in_thread(move |cancellation| {
-        Capture { locations, max_pause, requested, cancellation }.run(volumes)
+        Capture { locations, max_pause, requested, barrier, cancellation }.run(volumes)
     });
     Ok(captured.await.map_err(|error| with_hint(&error)))
 }
@@ -75,6 +81,8 @@ struct Capture<'a> {
     locations: Vec<FileLocation>,
     max_pause: Duration,
     requested: Instant,
+    /// `None` unless other nodes clone at the same instant.
+    barrier: Option<Barrier>,
     cancellation: &'a Cancellation,
 }
 
@@ -82,24 +90,49 @@ impl Capture<'_> {
     /// Takes the open directory of each volume, and the pool for its clone.
     fn run(&self, volumes: Vec<(File, PathBuf)>) -> Result<(CloneReport, Vec<Scratch>)> {
         if let Some(report) = self.without_pods(&volumes)? {
+            (0..BARRIERS).try_for_each(|_| self.await_peers())?;
             return Ok((report, Vec::new()));
         }
 
         let clones =
             volumes.into_iter().map(|(source, pool)| VolumeClone::new(source, &pool, self.cancellation));
         let mut clones = clones.collect::<Result<Vec<_>>>()?;
-        let mut attempts = 1;
-        let report = loop {
-            self.copy_running(&mut clones)?;
-            match self.copy_frozen(&mut clones) {
-                Err(error) if error.is::<Disturbed>() && attempts < MAX_ATTEMPTS => sleep(SETTLE_TIME),
-                report => break report?,
-            }
-            attempts += 1;
+        let report = if self.barrier.is_some() {
+            self.copy_with_peers(&mut clones)?
+        } else {
+            self.copy_alone(&mut clones)?
         };
 
         let finished = clones.into_iter().map(|clone| clone.copy.finish().map(|()| clone.scratch));
         Ok((report, finished.collect::<Result<_>>()?))
+    }
+
+    fn copy_alone(&self, clones: &mut [VolumeClone]) -> Result<CloneReport> {
+        let mut attempts = 1;
+        loop {
+            self.copy_running(clones)?;
+            match self.copy_frozen(clones) {
+                Err(error) if error.is::<Disturbed>() && attempts < MAX_ATTEMPTS => sleep(SETTLE_TIME),
+                report => return report,
+            }
+            attempts += 1;
+        }
+    }
+
+    /// Only the controller can repeat this, because all nodes must.
+    fn copy_with_peers(&self, clones: &mut [VolumeClone]) -> Result<CloneReport> {
+        for _ in 1..BARRIERS {
+            self.copy_running(clones)?;
+            self.await_peers()?;
+        }
+        self.copy_frozen(clones)
+    }
+
+    fn await_peers(&self) -> Result<()> {
+        let Some(barrier) = &self.barrier else { return Ok(()) };
+        let (wake, woken) = oneshot::channel();
+        ensure!(barrier.send(wake).is_ok() && woken.blocking_recv().is_ok(), "the backup was cancelled");
+        Ok(())
     }
 
     /// Volumes that no pod mounts are read in place. A later pod cannot write without changing their fingerprints, because even
@@ -162,6 +195,8 @@ impl Capture<'_> {
     fn copy_frozen(&self, clones: &mut [VolumeClone]) -> Result<CloneReport> {
         self.cancellation.check()?;
         let freeze = Freeze::begin(&self.locations, self.max_pause)?;
+        // The clones of all nodes show this instant, at which all their pods are frozen.
+        self.await_peers()?;
         let check = || self.cancellation.check().and_then(|()| freeze.check_time());
 
         let copied =

@@ -20,6 +20,9 @@ use crate::volumes::location::FileLocation;
 
 pub const PORT: u16 = 6451;
 pub const BUFFER_BYTES: usize = 256 << 10;
+/// Nodes that clone together wait for each other after their first copy, after they have caught up with the changes during that
+/// wait, and once their pods are frozen.
+pub const BARRIERS: usize = 3;
 const DEAD_PEER_MILLIS: u32 = 45_000;
 
 /// Has no `Debug`, because it can hold a secret.
@@ -32,6 +35,10 @@ pub enum Request {
     Clone {
         locations: Vec<FileLocation>,
         max_pause: Duration,
+        /// Whether other nodes clone at the same instant. The worker then first responds [`BARRIERS`] times with `null`, and
+        /// waits each time for a byte from the controller.
+        #[serde(default)]
+        has_peers: bool,
     },
     /// When the controller closes its direction, a second response tells whether the freeze has held.
     Freeze {
