@@ -17,7 +17,7 @@ pub use retention::{expired, prunable};
 const FIRST_BACKUP_MILLIS: u64 = 10 * MINUTE_MILLIS;
 /// A restored claim gets a backup after this time, in which its pods start and the CLI usually takes one.
 const AFTER_RESTORE_MILLIS: u64 = 2 * MINUTE_MILLIS;
-/// A failed backup is repeated after this time, unless the schedule comes first.
+/// A failed backup is repeated after this time, which then doubles, unless the schedule comes first.
 const RETRY_MILLIS: u64 = 10 * MINUTE_MILLIS;
 /// New claims cause at most one further snapshot of a component in this time.
 const CATCH_UP_MILLIS: u64 = 60 * MINUTE_MILLIS;
@@ -98,8 +98,6 @@ pub fn plan_backups(
                     || is_future(state.created_at, now)
             }
         };
-        let has_just_failed =
-            state.failed_at.is_some_and(|at| (tick..=now).contains(&at) && now.since(at) < RETRY_MILLIS);
         let lacks_claim = backups.last().is_some_and(|newest| {
             newest.component().is_some()
                 && last_claim_created_at > Some(newest.taken_at)
@@ -109,6 +107,8 @@ pub fn plan_backups(
             restore.supersedes(backups.last().copied()) && now.since(restore.at) >= AFTER_RESTORE_MILLIS
         });
 
+        let due_since = if lacks_claim { last_claim_created_at.unwrap_or(tick).max(tick) } else { tick };
+        let has_just_failed = waits_for_retry(state, due_since, now);
         if (is_due(tick, now) || lacks_claim || is_superseded) && !has_just_failed {
             plan.take.push(state.subject.clone());
         }
@@ -118,6 +118,15 @@ pub fn plan_backups(
         plan.verify.extend(due_for_test(&backups, verify_tick, now).cloned());
     }
     plan
+}
+
+/// Each attempt freezes the claim's pods. So a subject waits for as long as it had been due when it last failed.
+fn waits_for_retry(state: &SubjectState, due_since: Timestamp, now: Timestamp) -> bool {
+    let Some(failed_at) = state.failed_at.filter(|at| (due_since..=now).contains(at)) else { return false };
+
+    let restored_at = state.last_restore.as_ref().map_or_default(|restore| restore.at);
+    let first_attempt = due_since.max(state.created_at.plus(FIRST_BACKUP_MILLIS)).max(restored_at);
+    now.since(failed_at) < failed_at.since(first_attempt).max(RETRY_MILLIS)
 }
 
 /// The backups that count for the schedule and the retention.

@@ -221,7 +221,11 @@ impl World {
         let now = self.now;
         let backups = self.usable(&state.subject);
         let has_todays = backups.iter().any(|backup| day(backup.taken_at) == day(now));
-        if state.created_at != now && state.failed_at != Some(now) {
+        // A failed backup waits for at most as long as it had been due since midnight.
+        let may_wait = state
+            .failed_at
+            .is_some_and(|at| at <= now && day(at) == day(now) && now.since(at) < (at.0 % DAY).max(1));
+        if state.created_at != now && !may_wait {
             assert_ne!(
                 plan.take.contains(&state.subject),
                 has_todays,

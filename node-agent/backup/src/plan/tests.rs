@@ -39,6 +39,21 @@ fn new_and_failed_subjects_wait_for_ten_minutes_or_the_schedule() {
 }
 
 #[test]
+fn delay_doubles_with_each_failure_until_the_next_scheduled_time() {
+    let stored = listing([on_day(0)]);
+    let mut failed_at = None;
+    let mut attempts = Vec::new();
+    for minute in (0..=1450).step_by(10) {
+        let now = day(1).plus(minute * MINUTE_MILLIS);
+        if !plan(&stored, failed_at, now).take.is_empty() {
+            failed_at = Some(now);
+            attempts.push(minute);
+        }
+    }
+    assert_eq!(attempts, [0, 10, 20, 40, 80, 160, 320, 640, 1280, 1440, 1450]);
+}
+
+#[test]
 fn newest_backup_is_tested_first_then_on_schedule_and_after_a_failure() {
     assert_eq!(plan(&listing([on_day(0), on_day(1)]), None, day(2)).verify, [on_day(1)]);
 

@@ -17,6 +17,7 @@ pub mod moves;
 pub mod observability;
 pub mod pods;
 pub mod pulls;
+pub mod pushes;
 pub mod quantity;
 pub mod reboots;
 pub mod records;

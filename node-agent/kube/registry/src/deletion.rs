@@ -8,28 +8,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::pushes::{REPOSITORIES_DIRECTORY, TAGS_DIRECTORY};
 use oci_client::client::Config;
 
 use crate::history::Push;
 use crate::writer::{Storage, Writer};
-
-/// The CLI and the push port refuse an image name whose first part has a dot.
-const TOMBSTONE_PREFIX: &str = "castrum.deleted/";
-
-impl Push {
-    /// Covers this push and the earlier ones of its tag.
-    pub fn tombstone(&self) -> Self {
-        Self { repository: format!("{TOMBSTONE_PREFIX}{}", self.repository), ..self.clone() }
-    }
-
-    pub fn is_tombstone(&self) -> bool {
-        self.repository.starts_with(TOMBSTONE_PREFIX)
-    }
-
-    pub fn is_deleted_by(&self, pushes: &BTreeSet<Self>) -> bool {
-        pushes.range(self.tombstone()..=Self { time: u64::MAX, ..self.tombstone() }).next().is_some()
-    }
-}
 
 /// Deletes `last` and the earlier pushes of its tag.
 pub async fn delete(storage: &Storage, writer: &Writer, last: &Push) -> Result<()> {
@@ -52,7 +35,7 @@ pub async fn prune(storage: &Storage, writer: &Writer) -> Result<()> {
 
     for repository in deleted.iter().map(|push| &push.repository).collect::<BTreeSet<_>>() {
         let directory = repository_directory(storage, repository);
-        let tags = directory.join("_manifests/tags");
+        let tags = directory.join(TAGS_DIRECTORY);
         let is_here = |push: &&Push| push.repository == *repository;
 
         for push in deleted.iter().filter(is_here).filter(|push| !push.is_superseded_by(&kept)) {
@@ -99,7 +82,7 @@ async fn keep_only(storage: &Storage, writer: &Writer, repository: &str, pushes:
 }
 
 fn repository_directory(storage: &Storage, repository: &str) -> PathBuf {
-    storage.root.join("docker/registry/v2/repositories").join(repository)
+    storage.root.join("docker").join(REPOSITORIES_DIRECTORY).join(repository)
 }
 
 fn remove(directory: &Path) -> Result<()> {

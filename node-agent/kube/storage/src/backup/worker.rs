@@ -5,6 +5,7 @@ mod actions;
 mod clone;
 mod copy;
 mod freeze;
+mod images;
 pub(crate) mod protocol;
 mod restic;
 mod scratch;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use castrum_kube_api::pushes::REPOSITORIES_DIRECTORY;
 use castrum_kube_runtime::files::unless_missing;
 use castrum_kube_runtime::server::accept_tls;
 use castrum_kube_runtime::tls::TlsFiles;
@@ -238,7 +240,7 @@ impl Args {
 
     fn volumes(&self) -> Result<NodeVolumes> {
         let inventory = self.inventory()?;
-        let has_images = has_manifest(&self.images().join("registry/v2/repositories"))?;
+        let has_images = has_manifest(&self.images().join(REPOSITORIES_DIRECTORY))?;
         let mut report = NodeVolumes {
             free_bytes: trash::available_bytes(&inventory),
             has_images,

@@ -1,6 +1,5 @@
 //! The steps before and after each run of restic.
 
-use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::{fs, io};
 
@@ -12,7 +11,7 @@ use tokio::task::spawn_blocking;
 use super::protocol::{ResticAction, Source};
 use super::restic::Restic;
 use super::scratch::{self, Scratch};
-use super::{Args, Directory, first_failure};
+use super::{Args, Directory, first_failure, images};
 use crate::volumes::disks::{self, CopyState, DATA_DIRECTORY};
 use crate::volumes::location::FileLocation;
 use crate::volumes::trash;
@@ -43,7 +42,8 @@ pub(super) async fn run(args: &Args, restic: Restic, action: ResticAction) -> Re
 
 async fn back_up(args: &Args, restic: Restic, source: Source) -> Result<ResticSnapshot> {
     let is_images = matches!(source, Source::Live(FileLocation::Images));
-    let _lock = if is_images { Some(args.lock_registry().await?) } else { None };
+    let clone = if is_images { Some(clone_images(args).await?) } else { None };
+    let source = clone.as_ref().map_or(source, |clone| Source::Clone(clone.path.clone()));
     let directory = match &source {
         Source::Live(location) | Source::Unmounted { location, .. } => args.open(location)?,
         Source::Clone(scratch) => Directory::open(scratch.join(DATA_DIRECTORY))?,
@@ -68,6 +68,16 @@ async fn back_up(args: &Args, restic: Restic, source: Source) -> Result<ResticSn
     }
     // The controller knows the generation, and counts the added bytes.
     Ok(ResticSnapshot { id, generation: 0, files, bytes, added_bytes: 0 })
+}
+
+async fn clone_images(args: &Args) -> Result<Scratch> {
+    let _lock = args.lock_registry().await?;
+    let scratch = Scratch::create(&args.registry)?;
+
+    let live = args.images();
+    let clone = scratch.path.join(DATA_DIRECTORY);
+    spawn_blocking(move || images::clone_tree(&live, &clone)).await?.context("failed to link the images")?;
+    Ok(scratch)
 }
 
 /// Restic would report the remains of a directory that is being deleted as a complete snapshot.
@@ -116,9 +126,9 @@ async fn restore(
             let restored = restore_to_scratch(restic, snapshot, &args.registry).await?;
 
             let lock = args.lock_registry().await?;
-            let images = args.images();
+            let live = args.images();
             let added = spawn_blocking(move || -> io::Result<()> {
-                add_missing(&restored.path.join(DATA_DIRECTORY), &images, &owner)?;
+                images::add(&restored.path.join(DATA_DIRECTORY), &live, &owner)?;
                 drop(restored);
                 Ok(rustix::fs::syncfs(lock)?)
             });
@@ -144,41 +154,4 @@ async fn restore_to_scratch(restic: Restic, snapshot: &ResticSnapshot, parent: &
         error = first_failure(|| scratch.require_room(0)) => return Err(error),
     }
     Ok(scratch)
-}
-
-/// Moves the files that `to` lacks there, in order of name: a registry's `blobs` then precede the `repositories` that need them.
-fn add_missing(from: &Path, to: &Path, owner: &fs::Metadata) -> io::Result<()> {
-    let give_to_owner = |path: &Path| lchown(path, Some(owner.uid()), Some(owner.gid()));
-    if !from.symlink_metadata()?.is_dir() {
-        give_to_owner(from)?;
-        return if to.exists() { Ok(()) } else { fs::rename(from, to) };
-    }
-
-    disks::create_private(to)?;
-    give_to_owner(to)?;
-    let mut names =
-        fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
-    names.sort();
-    names.iter().try_for_each(|name| add_missing(&from.join(name), &to.join(name), owner))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn restored_images_do_not_move_existing_tags() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = |name: &str| directory.path().join(name);
-        for (name, text) in [("backup/tags/v1", "old"), ("backup/tags/v0", "old"), ("live/tags/v1", "new")] {
-            fs::create_dir_all(path(name).parent().unwrap()).unwrap();
-            fs::write(path(name), text).unwrap();
-        }
-
-        add_missing(&path("backup"), &path("live"), &directory.path().metadata().unwrap()).unwrap();
-        assert_eq!(
-            ["live/tags/v0", "live/tags/v1"].map(|name| fs::read_to_string(path(name)).unwrap()),
-            ["old", "new"]
-        );
-    }
 }

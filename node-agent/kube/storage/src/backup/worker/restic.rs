@@ -75,9 +75,8 @@ impl Restic {
         // The previous snapshot is the parent, also if another node took it.
         let mut arguments =
             vec!["backup", "--json", "--quiet", "--no-scan", "--host=castrum", DATA_DIRECTORY];
-        if !trusts_times {
-            arguments.push("--force");
-        }
+        // A new hard link changes a file's ctime.
+        arguments.push(if trusts_times { "--ignore-ctime" } else { "--force" });
 
         let output = self.run(mounting(directory, &[])?, &arguments).await?;
         let Some(Message::Summary { snapshot_id, total_files_processed }) = messages(&output).last() else {
