@@ -157,6 +157,14 @@ impl Observed {
             .filter(|heartbeat| now.since(heartbeat.at) < u64::from(limits.heartbeat_seconds) * 1000)
     }
 
+    /// The last heartbeat of a node that has its turn to reboot, until the node has been silent for `timeouts.boot`.
+    pub fn reboot_heartbeat(&self, node: &NodeName, limits: &Limits, now: Timestamp) -> Option<&Heartbeat> {
+        self.heartbeat(node).filter(|heartbeat| {
+            heartbeat.status.has_reboot_turn
+                && now.since(heartbeat.at) < u64::from(limits.boot_seconds) * 1000
+        })
+    }
+
     pub fn machine(&self, path: &ResourcePath) -> Option<&ObservedMachine> {
         self.resources.get(path)?.machine.as_ref()
     }

@@ -38,6 +38,10 @@ impl Planner {
     ) -> Result<Plan, RenderError> {
         let desired = &*desired.adjusted_to(observed);
         let mut draft = Draft::new(desired, observed, now);
+        if enrollment::await_reboot(&mut draft) {
+            return Ok(draft.finish());
+        }
+
         resources::plan(&mut draft);
         let to_decommission = removal::plan(&mut draft);
         let node_states = enrollment::plan(&mut draft);

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use castrum_model::availability::Availability;
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::plan::Progress;
+use castrum_planner::plan::{Progress, WaitReason};
 use castrum_planner::record::{StateChange, component_configs};
 use castrum_provider_sim::{Settings, SimEventKind};
 use castrum_tests::cluster::{Cluster, small, with_masters};
+use castrum_tests::fixture::PlanFixture;
 use castrum_tests::harness::{Harness, on_sim};
 
 /// The duration of a simulated update.
@@ -107,4 +108,19 @@ fn rollout_waits_for_a_reboot_that_outlasts_the_heartbeat_timeout() {
             }
         });
     }
+}
+
+#[test]
+fn run_changes_nothing_while_a_node_has_its_turn_to_reboot() {
+    let mut fixture = PlanFixture::converged(&with_masters(3));
+    fixture.desired.authorized_keys.push("ssh-ed25519 AAAA".to_owned());
+    assert!(!fixture.steps().is_empty());
+
+    fixture.edit_status("masters-2", |status| status.has_reboot_turn = true);
+    let plan = fixture.plan();
+    assert_eq!((plan.steps.len(), plan.progress()), (0, Progress::Pending));
+    assert_eq!(plan.blocked[0].waits_for, WaitReason::Reboot);
+
+    fixture.observed.listening_since = None;
+    assert!(!fixture.steps().is_empty(), "the preview lacks the change");
 }

@@ -122,7 +122,7 @@ fn plan_node<'a>(
         return None;
     }
 
-    // The last status of a rebooting node shows no healthy component, so the rollout waits for the node.
+    // The rollout waits for a rebooting node, whose last status has no healthy component or announces its turn.
     if heartbeat.is_some_and(|heartbeat| may_be_rebooting(draft, heartbeat)) {
         return heartbeat;
     }
@@ -181,8 +181,26 @@ fn has_missed_renewal(draft: &Draft<'_>, name: &NodeName) -> bool {
         || (was_renewed(draft, name) && reported.is_some_and(|validity| validity.until <= draft.now))
 }
 
+/// Makes a run wait while a node has its turn to reboot, because the node may go down at any moment. Returns whether it does.
+/// A preview does not wait, and an agent can delay a run only for a while.
+pub(crate) fn await_reboot(draft: &mut Draft<'_>) -> bool {
+    let Draft { desired, observed, now, .. } = *draft;
+    let Some(began) = observed.listening_since else { return false };
+
+    for (name, node) in desired.nodes.iter() {
+        let Some(heartbeat) = observed.reboot_heartbeat(name, &desired.limits, now) else { continue };
+        if node.role == Role::Master || !draft.overdue(began, desired.limits.longest_wait_seconds()) {
+            draft.wake(heartbeat.at.plus(u64::from(desired.limits.boot_seconds) * 1000));
+            draft.wait(agent_wait(name, WaitReason::Reboot, "the node has its turn to reboot", began));
+            return true;
+        }
+    }
+    false
+}
+
 fn may_be_rebooting(draft: &mut Draft<'_>, heartbeat: &Heartbeat) -> bool {
-    heartbeat.status.updating_os && !draft.overdue(heartbeat.at, draft.desired.limits.boot_seconds)
+    let may_reboot = heartbeat.status.updating_os || heartbeat.status.has_reboot_turn;
+    may_reboot && !draft.overdue(heartbeat.at, draft.desired.limits.boot_seconds)
 }
 
 fn plan_unreachable_node(

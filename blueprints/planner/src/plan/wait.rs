@@ -136,6 +136,7 @@ pub enum WaitReason {
     PausedAgent,
     Agent { reconnect: bool },
     AgentReconnect,
+    Reboot,
     AgentOrTimeout { node: NodeName },
     Preflight,
     AgentProblem,
@@ -207,6 +208,7 @@ impl WaitReason {
             Self::LostMachine | Self::MachineListing { .. } | Self::PausedAgent => Condition::Machine,
             Self::Agent { reconnect } => Condition::Agent { reconnect: *reconnect },
             Self::AgentReconnect
+            | Self::Reboot
             | Self::AgentOrTimeout { .. }
             | Self::KeyRotation { reachable: false, .. } => Condition::Agent { reconnect: true },
             Self::Preflight => Condition::Preflight,
@@ -301,6 +303,7 @@ impl WaitReason {
             }
             Self::PausedAgent | Self::Agent { .. } => &format!("{its} agent to connect"),
             Self::AgentReconnect => &format!("{its} agent to reconnect"),
+            Self::Reboot => &format!("{its} reboot in the maintenance window"),
             Self::AgentOrTimeout { node } => &format!("{} to send another heartbeat or time out", name(node)),
             Self::Preflight => &format!("{its} machine to pass the preflight checks"),
             Self::AgentProblem => &format!("{its} agent to recover from an error"),
