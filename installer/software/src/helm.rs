@@ -1,5 +1,7 @@
 //! Runs the `helm` program on this machine.
 
+pub(crate) mod values;
+
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
 use std::os::fd::AsRawFd as _;
@@ -109,17 +111,28 @@ impl StagedChart {
     }
 
     /// Like [`Self::run`], for a command whose failure means that the chart does not render.
-    pub async fn render(&self, command: Command, values: &Map<String, Value>) -> Result<String, Error> {
-        self.run(command, values).await.map_err(|error| Error { kind: ErrorKind::Template, ..error })
+    pub async fn render(
+        &self,
+        command: Command,
+        values: &Map<String, Value>,
+        secrets: &[String],
+    ) -> Result<String, Error> {
+        self.run(command, values, secrets).await.map_err(|error| Error { kind: ErrorKind::Template, ..error })
     }
 
-    /// Runs `command`, which is `upgrade NAME` or `template NAME`, on this chart with `values`.
-    pub async fn run(&self, mut command: Command, values: &Map<String, Value>) -> Result<String, Error> {
+    /// Runs `command`, which is `upgrade NAME` or `template NAME`, on this chart with `values`, which contain `secrets`.
+    pub async fn run(
+        &self,
+        mut command: Command,
+        values: &Map<String, Value>,
+        secrets: &[String],
+    ) -> Result<String, Error> {
         command
             .arg(self.path())
             .args(["--values=-", "--post-renderer", POST_RENDERER])
+            .args(values::integer_flags(values, secrets)?)
             .env("HELM_PLUGINS", self.plugins());
-        let output = run(command, json!(values).to_string().as_bytes()).await;
+        let output = run(command, values::document(values).as_bytes()).await;
 
         let report = self.plugins().join(POST_RENDERER).join(post_render::ERROR_FILE);
         let Ok(cause) = fs::read_to_string(&report) else { return output };

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::process::{Command, Output};
 
+use castrum_config::spelling::MAX_EXACT_INTEGER;
 use castrum_planner::diff::scalars;
 use castrum_state::text::clean;
 use serde_json::Value;
@@ -125,7 +126,9 @@ impl Plaintexts {
             }
             Value::Object(map) => map.into_iter().for_each(|(key, value)| self.record(value, &plain[key])),
             Value::String(text) if has_ciphertext(&text) && !plain.is_null() => {
-                self.known.insert(text, plain.clone());
+                // Helm would round such a number, and a secret cannot be passed as an integer in an argument.
+                let is_too_large = plain.as_u64().is_some_and(|number| number > MAX_EXACT_INTEGER);
+                self.known.insert(text, if is_too_large { plain.to_string().into() } else { plain.clone() });
             }
             _ => {}
         }

@@ -13,7 +13,7 @@ use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_project::files::cannot_write;
 use castrum_project::platform::PlatformSpec;
 use castrum_project::stack_features::require_kubernetes;
-use castrum_project::values_files;
+use castrum_project::{text_values, values_files};
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
 use castrum_software::secrets::KnownSecrets;
@@ -98,7 +98,9 @@ pub(super) async fn required(
     let mut names = platform.blueprint.bundle.images.clone();
     for (name, chart) in &software.charts {
         let release = &mut platform.blueprint.software[name].clone();
-        let secrets = KnownSecrets::of(values_files::decrypt(release, Some(chart))?.iter());
+        release.values = text_values::of_release(release, chart);
+        let plaintexts = values_files::decrypt(release, Some(chart))?;
+        let secrets = KnownSecrets::of(plaintexts.iter());
         let mut values = release.values.clone();
         for path in secret_sources(name, release, chart).keys() {
             set_value(&mut values, path, SECRET_PLACEHOLDER.into());
@@ -111,10 +113,11 @@ pub(super) async fn required(
         command.args(helm::template_args(name.as_str(), stack_version));
         command.args(["--namespace", &release.namespace]);
         let message = format!("failed to render `software.{name}` to find its images");
-        let rendered = StagedChart::new(chart)?.run(command, &values).await.map_err(|error| {
-            let causes = error.causes.iter().map(|line| secrets.redact(line)).collect();
-            Error { message: message.clone(), causes, ..error.into() }
-        })?;
+        let rendered =
+            StagedChart::new(chart)?.run(command, &values, &plaintexts).await.map_err(|error| {
+                let causes = error.causes.iter().map(|line| secrets.redact(line)).collect();
+                Error { message: message.clone(), causes, ..error.into() }
+            })?;
 
         for document in documents(&rendered) {
             let object =

@@ -118,7 +118,7 @@ impl Kubernetes {
         let chart = StagedChart::new(&Chart::new(&change.chart, files)?)?;
         let mut command = self.template(change).await?;
         command.arg(chart.path()).args(["--include-crds", "--values=-"]);
-        helm::run(command, json!(deployment.values).to_string().as_bytes()).await
+        helm::run(command, helm::values::document(&deployment.values).as_bytes()).await
     }
 
     /// Describes the owner of the CRD `name`, unless that is `release` or a release that has been uninstalled.

@@ -252,7 +252,7 @@ impl Kubernetes {
         let render = async |flags: &[&str]| {
             let mut command = self.template(change).await?;
             command.args(flags).envs(checksums::environment(deployment));
-            chart.render(command, &deployment.values).await
+            chart.render(command, &deployment.values, &deployment.secrets).await
         };
 
         let mode = format!("--is-upgrade={}", change.action != ReleaseAction::Install);
@@ -383,7 +383,7 @@ impl Kubernetes {
             }
         };
         tokio::select! {
-            result = chart.run(command, &deployment.values) => result.map(drop),
+            result = chart.run(command, &deployment.values, &deployment.secrets) => result.map(drop),
             never = watch => never,
         }
     }

@@ -40,7 +40,8 @@ impl<'a> Rendering<'a> {
         let mut command = helm::command(program);
         command.args(helm::template_args(name.as_str(), version));
         command.args(["--include-crds", "--namespace", &deployment.release.namespace]);
-        let text = StagedChart::new(&deployment.chart)?.render(command, &deployment.values).await?;
+        let chart = StagedChart::new(&deployment.chart)?;
+        let text = chart.render(command, &deployment.values, &deployment.secrets).await?;
         Ok(Self { deployment, objects: parse_objects(&text) })
     }
 

@@ -60,6 +60,10 @@ function resolve(property, root) {
 const allows = (property, type) => [property?.type].flat().includes(type);
 const lines = (text) => text.split(/\r?\n/).filter((line) => line.trim() !== "");
 
+/** Keeps the digits of a whole number that is too large for a JavaScript number. `text` is how `value` was typed. */
+const exact = (value, text) => (Number.isSafeInteger(value) || !/^-?[1-9]\d*$/.test(text) ? value : JSON.rawJSON(text));
+const parseJson = (text) => JSON.parse(text, (_key, value, context) => exact(value, context?.source));
+
 /** How a value is typed: its `control`, how to `parse` the text, and how to `show` the default. */
 function editor(property) {
   const choices = property.enum ?? (property.type === "boolean" ? [true, false] : null);
@@ -71,7 +75,7 @@ function editor(property) {
   if (allows(property, "string")) return { control: (props) => h("input", { ...props, spellcheck: "false" }), parse: String };
   if (allows(property, "integer") || allows(property, "number")) {
     const limits = { type: "number", min: property.minimum, max: property.maximum, step: allows(property, "number") ? "any" : 1 };
-    return { control: (props) => h("input", { ...props, ...limits }), parse: Number };
+    return { control: (props) => h("input", { ...props, ...limits }), parse: (text) => exact(Number(text), text) };
   }
   const area = { control: (props) => h("textarea", { ...props, rows: 2, spellcheck: "false" }), isMultiline: true };
   if (allows(property, "array") && allows(property.items, "string")) {
@@ -83,7 +87,7 @@ function editor(property) {
     return { ...area, parse, show, hint: "One `NAME=VALUE` per line." };
   }
   const oninput = ({ target }) => target.setCustomValidity(target.value.trim() === "" || isJson(target.value) ? "" : "This is not valid JSON.");
-  return { ...area, control: (props) => area.control({ ...props, oninput }), parse: JSON.parse, show: JSON.stringify, hint: "As JSON." };
+  return { ...area, control: (props) => area.control({ ...props, oninput }), parse: parseJson, show: JSON.stringify, hint: "As JSON." };
 }
 
 function isJson(text) {
