@@ -9,6 +9,7 @@ pub mod firewall;
 pub mod hints;
 pub mod host;
 pub mod host_variables;
+pub mod kubernetes_syntax;
 pub mod open_port;
 pub mod overlaps;
 pub mod render;

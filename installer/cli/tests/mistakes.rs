@@ -11,8 +11,13 @@ use program::castrum;
 const THREADS: usize = 4;
 /// An error number, the password of the table, and a dangerous guess by spelling.
 const NEVER_SHOWN: [&str; 3] = ["os error", "hunter2", "'destroy'"];
-const FILES: [(&str, &str); 3] = [
+const FILES: [(&str, &str); 4] = [
     ("object.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"),
+    (
+        "ingress.yaml",
+        "apiVersion: networking.k8s.io/v1\nkind: Ingress\nmetadata: {name: a}\n\
+         spec: {rules: [{host: a.test, http: {paths: [{path: /, pathType: Prefix, backend: {}}]}}]}\n",
+    ),
     ("compose.yaml", "services: {web: {image: nginx}}\n"),
     ("pasted.yaml", "password: ENC[AES256_GCM,data:AA==,iv:AA==,tag:AA==,type:str]\n"),
 ];

@@ -228,6 +228,18 @@ mod tests {
     }
 
     #[test]
+    fn cilium_without_kube_proxy_must_replace_it() {
+        let with_values = |values: &str| {
+            let settings = "stack: {settings: {kube-proxy: {enabled: false}}}";
+            load(&format!("{settings}\nsoftware: {{net: {{chart: castrum/cilium, values: {{{values}}}}}}}"))
+        };
+
+        let findings = with_values("").err().unwrap().findings.unwrap().render();
+        assert!(findings.contains("add `kubeProxyReplacement: true` to `software.net.values`"), "{findings}");
+        assert!(with_values("kubeProxyReplacement: true").is_ok());
+    }
+
+    #[test]
     fn add_on_of_another_cloud_is_refused() {
         let error = load("software: {disks: {chart: castrum/aws-ebs-csi-driver}}").err().unwrap();
         let findings = error.findings.unwrap().render();

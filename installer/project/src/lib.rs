@@ -5,6 +5,7 @@
 pub mod add_ons;
 pub mod applied_inputs;
 pub mod blueprint_edit;
+mod catalog_values;
 pub mod checkout;
 pub mod context;
 mod endpoints;
@@ -16,6 +17,7 @@ pub mod pin;
 pub mod platform;
 pub mod problems;
 pub mod providers;
+mod release_conflicts;
 mod schema_cost;
 pub mod settings_schema;
 mod site_networks;

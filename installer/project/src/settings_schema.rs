@@ -240,8 +240,10 @@ impl<'a> SchemaChecker<'a> {
     /// The violations of the schema, at most one for each value. Their keys start below the `settings` map.
     pub fn check(&self, settings: &impl Serialize) -> Vec<Problem> {
         let settings = serde_json::json!(settings);
-        let errors = self.validator.iter_errors(&settings);
-        let problems = errors.take(MAX_VIOLATIONS).flat_map(|error| self.describe(&error, &settings));
+        let mut errors: Vec<_> = self.validator.iter_errors(&settings).take(MAX_VIOLATIONS).collect();
+        // A wrong key explains why its value is wrong too.
+        errors.sort_by_key(|error| !matches!(error.kind(), Kind::PropertyNames { .. }));
+        let problems = errors.iter().flat_map(|error| self.describe(error, &settings));
         let mut problems: Vec<Problem> = problems.collect();
         problems.sort_by(|one, other| one.keys.cmp(&other.keys));
         problems.dedup_by(|one, other| one.keys == other.keys);
@@ -287,8 +289,16 @@ impl<'a> SchemaChecker<'a> {
             Kind::PropertyNames { error } => {
                 let key = plain_text(error.instance());
                 let message = format!("{} is not a valid key in {}", quote(&key), name(&keys));
-                let hint = self.documentation(&keys);
-                vec![Problem { keys: below(&key), code: Code::BadName, message, hint }]
+                let schema = self.schema_at(&keys);
+                let rule =
+                    schema.and_then(|map| Schema { node: map.get("propertyNames")?, ..map }.description());
+                let code = if rule.is_some() && schema.is_some_and(Schema::has_secret) {
+                    Code::BadSecret
+                } else {
+                    Code::BadName
+                };
+                let hint = rule.or_else(|| self.documentation(&keys));
+                vec![Problem { keys: below(&key), code, message, hint }]
             }
             Kind::AnyOf { context } | Kind::OneOfNotValid { context } => {
                 // If only one alternative has the value's type, its errors are more precise.
@@ -350,6 +360,10 @@ impl<'a> SchemaChecker<'a> {
         let is_secret = schema.unwrap_or(self.schema).has_secret();
         let message = if keys.is_empty() {
             format!("the {}s are not valid for {}", self.noun, self.owner)
+        } else if is_secret && value.is_object() && schema.and_then(Schema::accepts_string) == Some(true) {
+            let keys_found =
+                value.as_object().into_iter().flatten().take(3).map(|(key, _)| quote(key)).join(", ");
+            format!("{} takes one string, and no keys such as {keys_found}", name(&keys))
         } else if is_secret {
             format!("the value of {} is not valid", name(&keys))
         } else {

@@ -17,8 +17,10 @@ use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
 use castrum_state::text::clean;
 use serde_json::Value;
 
+use crate::catalog_values;
 use crate::error::Error;
 use crate::problems::below;
+use crate::release_conflicts::{check_routes, check_service_proxy, is_from_catalog};
 use crate::schema_cost::{self, Unbounded};
 use crate::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
 use crate::text_values;
@@ -69,7 +71,8 @@ pub(crate) fn check(
         }
     }
 
-    problems.extend(check_duplicate_hosts(&catalog));
+    problems.extend(check_routes(blueprint, &charts));
+    problems.extend(check_service_proxy(blueprint, stack));
     problems.extend(check_secret_namespaces(&catalog));
     problems.extend(check_shared_passwords(blueprint, &charts));
     charts
@@ -196,32 +199,14 @@ fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> O
     Some(problem(name, &["values", "host"], Code::Advice, message, "set `ingress: true` on a group"))
 }
 
-/// Finds catalog releases with the same `host`. Each of them routes the path `/`, so only one would get requests.
-fn check_duplicate_hosts(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
-    let mut owners = BTreeMap::new();
-    let mut problems = Vec::new();
-    for (name, release) in catalog {
-        let extra = release.values.get("extraHosts").and_then(Value::as_array).into_iter().flatten();
-        let hosts = release.values.get("host").into_iter().chain(extra).filter_map(Value::as_str);
-        for host in hosts.filter(|host| !host.is_empty()) {
-            let owner = *owners.entry(host).or_insert(name);
-            if owner != name {
-                let message = format!("the release `{owner}` already uses the host {}", quote(host));
-                let hint = "give each release its own `host`";
-                problems.push(problem(name, &["values", "host"], Code::DuplicateValue, message, hint));
-            }
-        }
-    }
-    problems
-}
-
 /// Finds entries of `envFromSecrets` that name a catalog release in another namespace.
 fn check_secret_namespaces(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
+    let by_name: BTreeMap<_, _> = catalog.iter().map(|(name, release)| (name.as_str(), release)).collect();
     let mut problems = Vec::new();
     for (name, release) in catalog {
         let secrets = release.values.get("envFromSecrets").and_then(Value::as_array).into_iter().flatten();
         for (index, secret) in secrets.enumerate() {
-            let owner = catalog.iter().find(|(owner, _)| secret.as_str() == Some(owner.as_str()));
+            let owner = secret.as_str().and_then(|secret| by_name.get_key_value(secret));
             if let Some((owner, other)) = owner.filter(|(_, other)| other.namespace != release.namespace) {
                 let message = format!(
                     "the Secret `{owner}` is in the namespace `{}`, but `{name}` can only read Secrets in `{}`",
@@ -313,8 +298,15 @@ fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Prob
     let Some(checker) = SchemaChecker::for_chart(&chart.metadata.name, &schema) else { return Vec::new() };
     let mut problems = Vec::new();
     for (name, release) in releases {
-        let values = effective_values(name, release, chart);
-        match values.and_then(|values| violations(&checker, &schema, &values)) {
+        let found = effective_values(name, release, chart).and_then(|values| {
+            let found = violations(&checker, &schema, &values)?;
+            Ok(if found.is_empty() && is_from_catalog(release) {
+                catalog_values::check(&values)
+            } else {
+                with_known_hints(release, found)
+            })
+        });
+        match found {
             Ok(found) => problems.extend(schema_problems(name, release, chart, found)),
             Err(error) => problems.push(unusable_source(name, release, &error)),
         }
@@ -369,6 +361,19 @@ fn effective_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Res
     Ok(Value::Object(chart.with_defaults(&values)?))
 }
 
+/// Replaces the hints for the values that users know from other tools.
+fn with_known_hints(release: &Release, mut problems: Vec<Problem>) -> Vec<Problem> {
+    let ReleaseSource::Chart(ChartRef::Repository { repository, name }) = &release.source else {
+        return problems;
+    };
+    for problem in problems.iter_mut().filter(|problem| problem.code != Code::Conflict) {
+        if let Some(hint) = hints::lookup(&format!("{repository}/{name}"), &problem.keys.join(".")) {
+            problem.hint = Some(hint.to_owned());
+        }
+    }
+    problems
+}
+
 /// Moves the violations of the schema to their place in the blueprint: under `secrets` or under `values`.
 fn schema_problems(
     name: &ReleaseName,
@@ -393,13 +398,6 @@ fn schema_problems(
 
     for problem in &mut problems {
         let path = problem.keys.join(".");
-        if let ReleaseSource::Chart(ChartRef::Repository { repository, name: package }) = &release.source
-            && problem.code != Code::Conflict
-            && let Some(hint) = hints::lookup(&format!("{repository}/{package}"), &path)
-        {
-            problem.hint = Some(hint.to_owned());
-        }
-
         let is_below = |secret: &&String| **secret == path || secret.starts_with(&format!("{path}."));
         let secret =
             release.secrets.keys().find(is_below).filter(|_| value_at(&release.values, &path).is_none());

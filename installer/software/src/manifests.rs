@@ -24,6 +24,11 @@ const ENCRYPTED_FILES: &str = "encrypted/";
 /// The chart's directory for encrypted objects from Kustomize. It edits and reorders their fields, which invalidates their MAC.
 const ENCRYPTED_OBJECTS: &str = "encrypted-objects/";
 
+/// Helm refuses a chart with a file above 5 MiB.
+const MAX_FILE_BYTES: usize = 4 << 20;
+/// Helm stores a chart's files in one Secret, but not those of its subcharts. So larger CRDs become a subchart.
+const MAX_STORED_DEFINITION_BYTES: usize = 1 << 20;
+
 const OBJECTS_HINT: &str =
     "add the missing key; a YAML or JSON file with other content belongs in another directory";
 
@@ -198,6 +203,16 @@ pub fn decrypt(chart: &Chart, plaintexts: &mut Plaintexts) -> Result<Map<String,
     Ok(values)
 }
 
+/// The objects of `kind` in a chart from this module, except for encrypted ones.
+pub fn objects_of_kind(chart: &Chart, kind: &str) -> Vec<Value> {
+    let plain = chart.files.iter().filter(|(path, _)| path.starts_with("objects/"));
+    let candidates = plain.filter_map(|(_, text)| str::from_utf8(text).ok()).flat_map(documents);
+    let objects = candidates
+        .filter(|document| document.contains(kind))
+        .filter_map(|document| parse_document::<Value>(document).ok());
+    objects.filter(|object| object["kind"] == kind).collect()
+}
+
 /// An operator in the cluster decrypts a `SopsSecret`.
 fn needs_decryption(object: &Value) -> bool {
     sops::is_encrypted(object) && object["kind"] != "SopsSecret"
@@ -225,14 +240,30 @@ fn add_plain<'a>(files: &mut Files, path: &str, documents: impl Iterator<Item = 
     let (definitions, others): (Vec<_>, Vec<_>) =
         documents.partition(|document| kind_of(document).as_deref() == Some("CustomResourceDefinition"));
     if !definitions.is_empty() {
-        files.insert(format!("crds/{path}"), definitions.join("\n---\n").into());
+        files.extend(parts(path, &definitions).map(|(path, text)| (format!("crds/{path}"), text.into())));
     }
 
     // As a plain file, the text is not treated as a template.
-    let source = format!("objects/{path}");
-    let template = format!("{{{{ .Files.Get {} }}}}", Value::from(source.as_str()));
-    files.insert(format!("templates/{path}/objects.yaml"), template.into());
-    files.insert(source, others.join("\n---\n").into());
+    for (path, text) in parts(path, &others) {
+        let source = format!("objects/{path}");
+        let template = format!("{{{{ .Files.Get {} }}}}", Value::from(source.as_str()));
+        files.insert(format!("templates/{path}/objects.yaml"), template.into());
+        files.insert(source, text.into());
+    }
+}
+
+/// Joins the documents of the file `path` into the names and texts of files that Helm accepts. There is at least one.
+fn parts(path: &str, documents: &[&str]) -> impl Iterator<Item = (String, String)> {
+    let mut texts = vec![documents.first().copied().unwrap_or_default().to_owned()];
+    for document in documents.iter().skip(1).copied() {
+        match texts.last_mut() {
+            Some(text) if text.len() + document.len() <= MAX_FILE_BYTES => text.extend(["\n---\n", document]),
+            _ => texts.push(document.to_owned()),
+        }
+    }
+
+    let name = move |index| if index == 0 { path.to_owned() } else { format!("{path}.{index:02}.yaml") };
+    (0_u32..).map(name).zip(texts)
 }
 
 /// `toYaml` would remove the line break at the end of an object's last value.
@@ -244,6 +275,19 @@ fn add_encrypted(files: &mut Files, directory: &str, path: &str, text: &str) {
 }
 
 fn into_chart(mut files: Files) -> Result<Chart, Error> {
+    let is_definition = |path: &str| path.starts_with("crds/");
+    let definition_bytes: usize =
+        files.iter().filter(|(path, _)| is_definition(path)).map(|(_, text)| text.len()).sum();
+    if definition_bytes > MAX_STORED_DEFINITION_BYTES {
+        let moved =
+            |path: String| if is_definition(&path) { format!("charts/definitions/{path}") } else { path };
+        files = files.into_iter().map(|(path, text)| (moved(path), text)).collect();
+        files.insert(
+            "charts/definitions/Chart.yaml".into(),
+            b"{apiVersion: v2, name: definitions, version: 0.0.0}".into(),
+        );
+    }
+
     files.insert("Chart.yaml".into(), b"{apiVersion: v2, name: manifests, version: 0.0.0}".into());
     Chart::new("manifests", files)
 }
@@ -253,6 +297,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn large_bundle_of_definitions_fits_the_limits_of_helm() {
+        let definition = |number| {
+            format!(
+                "apiVersion: v1\nkind: CustomResourceDefinition\nmetadata: {{name: n{number}}}\n# {}\n",
+                "x".repeat(1 << 20)
+            )
+        };
+        let chart = from_kustomize(&(0..10).map(definition).collect::<Vec<_>>().join("---\n")).unwrap();
+
+        assert!(chart.files.values().all(|content| content.len() < 5 << 20));
+        let in_subchart = chart.files.iter().filter(|(path, _)| path.starts_with("charts/definitions/crds/"));
+        let counts = in_subchart.map(|(_, content)| documents(str::from_utf8(content).unwrap()).count());
+        assert_eq!(counts.sum::<usize>(), 10);
+    }
 
     #[test]
     fn ciphertext_is_installed_only_for_a_program_that_decrypts_it() {

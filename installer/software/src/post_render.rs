@@ -86,13 +86,13 @@ fn with_policy(document: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::expansion::expanding_yaml;
 
     #[test]
     fn template_whose_aliases_expand_too_far_is_named() {
         let input = format!(
-            "metadata:\n  annotations:\n    {FILE_ANNOTATION} 'shop/templates/a.yaml'\na: &a {}\nb:\n{}",
-            "x".repeat(100_000),
-            "- *a\n".repeat(1_000)
+            "metadata:\n  annotations:\n    {FILE_ANNOTATION} 'shop/templates/a.yaml'\n{}",
+            expanding_yaml()
         );
         let error = filter(input.as_bytes()).unwrap_err().to_string();
         assert!(error.starts_with("`shop/templates/a.yaml`: ") && error.contains("64 MiB"), "{error}");

@@ -87,8 +87,15 @@ settings:
     default: {}
     schema:
       type: object
-      propertyNames: {pattern: "^[a-z0-9][a-z0-9.-]*(:[0-9]+)?$"}
-      additionalProperties: {type: string, pattern: "^(env|file):.+$", writeOnly: true, description: "`env:NAME` or `file:PATH`."}
+      propertyNames:
+        description: "each key is a registry's host in lower case, without a scheme or a path, as in `registry.example.org: \"env:LOGIN\"`"
+        pattern: "^[a-z0-9][a-z0-9.-]*(:[0-9]+)?$"
+        not: {enum: [auths, email, password, token, user, username]}
+      additionalProperties:
+        type: string
+        pattern: "^(env|file):.+$"
+        writeOnly: true
+        description: "`env:NAME` or `file:PATH`, with the content `USER:PASSWORD`."
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   fromSetting: registryCredentials
