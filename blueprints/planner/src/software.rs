@@ -396,14 +396,18 @@ impl SoftwarePlan {
             && self.unobserved.is_none()
     }
 
-    /// Keeps only the repairs that need no approval, so that one namespace cannot hold up the repairs in the others.
+    /// Keeps only the repairs and patches that need no approval, so that one namespace cannot hold up the repairs in the others.
     pub fn postpone_changes_that_need_approval(&mut self, state: &ClusterState) {
         let has_apply_failed = state.last_apply().is_some_and(|last| last.is_software_unfinished);
+        let patched = state.patches().run.as_ref().map(|run| &run.releases);
         let needs_approval = |change: &mut ReleaseChange| {
+            let is_patch = patched.is_some_and(|releases| releases.contains(&change.name));
+            let is_permitted = change.action == ReleaseAction::Repair
+                || (is_patch && change.action == ReleaseAction::Upgrade);
             let continues_apply = has_apply_failed && change.status != Some(ReleaseStatus::Deployed);
             // Someone may have stopped a database on purpose, for example to restore its files.
-            change.action != ReleaseAction::Repair
-                || continues_apply
+            !is_permitted
+                || (continues_apply && !is_patch)
                 || !change.scaled_down.is_empty()
                 || !change.edited.is_empty()
                 || self.deleted_claims.iter().any(|deleted| deleted.release == change.name)

@@ -48,6 +48,7 @@ pub use error::ArtifactError;
 pub use layer::{CondaLayer, Layer};
 pub use mirror::{ListFreshness, Mirror};
 pub use oci::{ContainerImage, ImageArchive};
+pub use packages::is_downgrade;
 pub use program::conda_program;
 pub use spec::{Archive, ArtifactSpec, ResolvedSource, artifact_specs};
 pub use tool::{OperatorPlatform, Tool};

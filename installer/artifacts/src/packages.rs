@@ -8,6 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::package::LockedPackage;
+use debversion::Version;
+
+/// Whether `next` has one of the `installed` packages only in older versions, in Debian's order.
+pub fn is_downgrade(installed: &[&LockedPackage], next: &[&LockedPackage]) -> bool {
+    let version = |package: &LockedPackage| package.version.parse::<Version>().ok();
+    installed.iter().any(|old| {
+        let newest = next.iter().filter(|new| new.name == old.name).map(|new| version(new)).max();
+        newest.is_some_and(|newest| newest < version(old))
+    })
+}
+
 /// One package's control paragraph from the package lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Paragraph {
@@ -105,6 +117,25 @@ fn provider<'a>(chosen: &'a BTreeMap<String, Paragraph>, name: &str) -> Option<&
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn older_version_of_an_installed_package_is_a_downgrade() {
+        let package = |name: &str, version: &str| LockedPackage {
+            name: name.to_owned(),
+            version: version.to_owned(),
+            architecture: "amd64".to_owned(),
+            sha256: castrum_model::names::Digest::of(b""),
+            size: 0,
+            path: None,
+        };
+        let installed = package("libc6", "2.36-9+deb12u10");
+
+        for (name, version, expected) in
+            [("libc6", "2.36-9+deb12u9", true), ("libc6", "2.36-9+deb12u11", false), ("other", "1", false)]
+        {
+            assert_eq!(is_downgrade(&[&installed], &[&package(name, version)]), expected, "{name} {version}");
+        }
+    }
 
     const PACKAGE_LIST: &str = "\
 Package: etcd-server

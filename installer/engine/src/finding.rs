@@ -28,6 +28,8 @@ pub enum PlanFinding {
     Version(VersionNote),
     /// The lock file at this path pins other versions than the last `apply` used.
     OtherPins(PathBuf),
+    /// `watch` has changed versions since the lock file at this path was written.
+    MissedPatches(PathBuf),
     /// The lock file has another `keyring_key` than the base revision.
     OtherKeyringKey,
     /// The keyring is missing, or the state is missing or stale. `apply` would fail with this error.

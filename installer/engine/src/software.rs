@@ -2,6 +2,7 @@
 
 pub(crate) mod images;
 pub(crate) mod offline;
+pub(crate) mod patches;
 pub(crate) mod registry;
 pub(crate) mod upgrade;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::{NodeName, Timestamp};
-use castrum_planner::record::{ClusterState, StateChange};
+use castrum_planner::record::{ClusterState, PatchRun, Pins, StateChange};
 
 /// The next step of a pass. Each `Observe` action fills in a part of the facts that is too costly to gather in advance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +19,10 @@ pub enum Action {
     ObserveDemand { may_remove: bool },
     /// Plans the releases.
     ObserveSoftware,
+    /// Asks the mirrors and upstream for patch releases.
+    ObservePatches,
+    /// Takes a backup, and runs [`Repair::BeginPatch`] with the target's `pins`. Ends the pass.
+    BeginPatch { run: Box<PatchRun>, pins: Box<Pins> },
     /// Ends the pass if it succeeds.
     Reboot(NodeName),
     /// Ends the pass.
@@ -42,9 +46,17 @@ pub enum Repair {
     AddNodes(Vec<NodeName>),
     /// Removes nodes that are no longer needed.
     RemoveNodes(Vec<NodeName>),
+    /// Rolls out a patch release.
+    BeginPatch,
+    /// Continues the rollout of a patch release, or its rollback.
+    FinishPatch,
 }
 
 impl Repair {
+    pub fn is_patch(&self) -> bool {
+        matches!(self, Self::BeginPatch | Self::FinishPatch)
+    }
+
     /// The sentence for a completed repair that has `created` machines in place of lost ones.
     pub fn describe(&self, created: &[NodeName]) -> String {
         match self {
@@ -65,7 +77,9 @@ impl Repair {
     pub fn state_change(&self, state: &ClusterState, now: Timestamp) -> Option<StateChange> {
         let mut scaling = state.scaling().clone();
         match self {
-            Self::Platform { .. } | Self::Software | Self::Restore => return None,
+            Self::Platform { .. } | Self::Software | Self::Restore | Self::BeginPatch | Self::FinishPatch => {
+                return None;
+            }
             Self::Replace(node) => {
                 return Some(StateChange::MarkForReplacement { node: node.clone(), requested: true });
             }

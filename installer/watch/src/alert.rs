@@ -25,6 +25,8 @@ pub enum WatchAlert {
     RepairFailed,
     /// The named group cannot grow now.
     ScalingFailed(GroupName),
+    /// A patch of the named target is not installed. Without a name, the search for patches has failed.
+    PatchFailed(String),
     /// A problem with the backups of the named subject.
     Backup(ProblemKind, String),
     CheckFailed,
@@ -42,7 +44,7 @@ impl WatchAlert {
             Self::Paused | Self::Waiting | Self::RepairFailed | Self::CheckFailed => Some(""),
             Self::ScalingFailed(group) => Some(group.as_str()),
             Self::NodeDown(node) | Self::NodeUnhealthy(node) => Some(node.as_str()),
-            Self::ReleaseUnhealthy(release) => Some(release),
+            Self::ReleaseUnhealthy(name) | Self::PatchFailed(name) => Some(name),
             Self::ComponentUnhealthy(..) | Self::ApiUnavailable | Self::Backup(..) => None,
         }
     }

@@ -17,6 +17,7 @@ use crate::alert::{WatchAlert, cause_message, merge_component_alerts, waiting};
 use crate::facts::Facts;
 use crate::node::{NodeState, Readiness, WatchedNode, transition};
 use crate::pass::{Memory, WatchPass};
+use crate::patches::{NextPatch, next_patch, patch_alerts};
 use crate::policy::{has_possible_steps, hold, software_hold};
 
 /// Each decision replaces the earlier ones of its pass.
@@ -32,8 +33,8 @@ pub struct Decision {
     pub memory: Memory,
 }
 
-/// Decides what a pass does next. In this order: reboots, machines and components, new nodes, volumes and releases, and
-/// unneeded nodes.
+/// Decides what a pass does next. In this order: reboots, an unfinished patch, machines and components, new nodes, volumes
+/// and releases, unneeded nodes, and patch releases.
 pub fn decide(facts: &Facts, policy: &WatchPolicy, now: Timestamp) -> Decision {
     let mut decision = Decision { memory: facts.memory.clone(), ..Decision::default() };
     decision.action = decision.next_action(facts, policy, now);
@@ -52,6 +53,9 @@ impl Decision {
         }
         self.pass.alerts.extend(hold.into_iter().chain(obstacle.clone()));
         self.report_scaling_failures(facts, now);
+        if facts.patch_window.is_some() {
+            self.pass.alerts.extend(patch_alerts(state.patches()));
+        }
 
         let mut log = state.repairs().clone();
         if let Some(message) = self.pass.alerts.get_mut(&WatchAlert::Paused) {
@@ -87,7 +91,9 @@ impl Decision {
         states: &[(&WatchedNode, NodeState)],
         now: Timestamp,
     ) -> Option<Action> {
-        let mut needed = Vec::from_iter(relocation(facts, now));
+        let is_patching = facts.state.patches().run.is_some();
+        let mut needed = Vec::from_iter(is_patching.then_some(Repair::FinishPatch));
+        needed.extend(relocation(facts, now));
         for (WatchedNode { name, .. }, state) in states {
             match (state, facts.failed_reboots.get(name)) {
                 (NodeState::RebootDue { .. }, None) => return Some(Action::Reboot(name.clone())),
@@ -119,7 +125,24 @@ impl Decision {
                 needed.extend(self.unless_failed(plan).and_then(|plan| self.software_repair(plan)));
             }
         }
-        self.memory.next_repair(needed).or(scaling).map(Action::Run)
+
+        let may_patch = is_intact && needed.is_empty();
+        if let Some(repair) = self.memory.next_repair(needed).or(scaling) {
+            return Some(Action::Run(repair));
+        }
+        if may_patch { self.patch(facts, now) } else { None }
+    }
+
+    fn patch(&mut self, facts: &Facts, now: Timestamp) -> Option<Action> {
+        match next_patch(facts, now) {
+            NextPatch::NotNow => None,
+            NextPatch::Take(action) => Some(action),
+            NextPatch::Done(log) => {
+                self.memory.searched_patches_at = Some(now);
+                self.change = Some(StateChange::SetPatches(log));
+                None
+            }
+        }
     }
 
     fn raise(&mut self, alert: WatchAlert, message: String) {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::maintenance::MaintenanceWindow;
 use castrum_model::names::{GroupName, NodeName, ResourcePath};
 use castrum_model::resource::UnobservedSite;
 use castrum_planner::desired::DesiredNode;
@@ -14,6 +15,7 @@ use crate::action::Repair;
 use crate::alert::Alert;
 use crate::node::WatchedNode;
 use crate::pass::Memory;
+use crate::patches::PatchSearch;
 
 /// The result of an action, or its error. `None` until `decide` has asked for the action.
 pub type Answer<T> = Option<Result<T, String>>;
@@ -30,6 +32,10 @@ pub struct Facts {
     pub namespaces: BTreeMap<String, String>,
     /// Whether the stored inputs lack the chart of a release.
     pub lacks_charts: bool,
+    /// When patch releases may be installed. `None` if the cluster gets none now.
+    pub patch_window: Option<MaintenanceWindow>,
+    /// Whether a node will reboot in that window.
+    pub awaits_reboot: bool,
     /// The state when the cluster was observed, with the timers and the budget.
     pub state: ClusterState,
     /// The memory when the pass began.
@@ -49,6 +55,7 @@ pub struct Facts {
     /// The addition or the removal that the autoscaler finds due.
     pub scaling: Answer<Option<Repair>>,
     pub software: Answer<SoftwarePlan>,
+    pub patches: Option<PatchSearch>,
     /// The nodes that this pass has failed to reboot, with the error. There is none if the provider cannot reboot machines.
     pub failed_reboots: BTreeMap<NodeName, Option<String>>,
 }

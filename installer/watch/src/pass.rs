@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kube_api::backups::BackupProblem;
-use castrum_model::names::NodeName;
+use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::health::ClusterHealth;
 
 use crate::action::Repair;
@@ -79,6 +79,8 @@ pub struct Memory {
     pub(crate) unhealthy: BTreeSet<WatchAlert>,
     /// The repairs that are still needed although they have failed.
     failures: BTreeMap<Repair, Backoff>,
+    /// When a search last found no patch release to install.
+    pub(crate) searched_patches_at: Option<Timestamp>,
     /// Whether the last pass completed a repair.
     has_repaired: bool,
     /// The problems that the masters last reported. They keep firing while the report cannot be read.

@@ -62,6 +62,9 @@ pub fn refusal(
     {
         return Some(format!("{replaced} is reachable again and was not replaced"));
     }
+    if *repair == Repair::BeginPatch && (facts.awaits_reboot || facts.nodes.iter().any(|node| node.is_down)) {
+        return Some("a node has gone down, or is about to reboot".to_owned());
+    }
     hold(facts, policy).or_else(|| software_hold(software)).map(|(_, message)| message)
 }
 

@@ -55,6 +55,9 @@ pub struct Pins {
     pub previous_version: Option<String>,
     /// The number of the last OS update; `None` before the first.
     pub os_update: Option<u32>,
+    /// Counts the changes of versions by `watch`, which cannot write the lock file. It tells a lock file that has missed such a
+    /// change from one that a person has reverted.
+    pub patch_serial: Option<u32>,
     /// A keyed fingerprint of each secret that the blueprint gives to a component, by reference.
     pub secrets: BTreeMap<String, Digest>,
     #[serde(default, skip_serializing_if = "SoftwarePins::is_empty")]
@@ -83,6 +86,7 @@ impl Pins {
             previous_components: BTreeMap::new(),
             previous_version: None,
             os_update: None,
+            patch_serial: None,
             secrets: BTreeMap::new(),
             software: SoftwarePins::default(),
             previous_software: SoftwarePins::default(),
@@ -92,7 +96,16 @@ impl Pins {
     /// Takes the versions that a lock file pins. If they differ from these, `rollback` returns to these.
     ///
     /// A pin that the lock file lacks stays, because the cluster may still run it. So do the sites, which may hold resources.
-    pub fn take_versions(&mut self, locked: Self) {
+    /// So do the versions that `watch` may change, if it has changed any since the lock file was written.
+    pub fn take_versions(&mut self, mut locked: Self) {
+        if locked.patch_serial < self.patch_serial {
+            locked.stack.clone_from(&self.stack);
+            locked.components.clear();
+            locked.software.images.clear();
+        } else {
+            self.patch_serial = locked.patch_serial;
+        }
+
         let mut images = locked.images;
         // An image's ID is valid only in the account and region in which it was looked up.
         images.retain(|key, _| {

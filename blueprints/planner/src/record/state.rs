@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AppliedConfig, AppliedConfigs, IrreversibleChanges, LastApply, MachineConfigs, NodeLifecycle,
-    OsUpdateLog, RepairLog, ScalingLog,
+    OsUpdateLog, PatchLog, RepairLog, ScalingLog,
 };
 use crate::diff::Fields;
 
@@ -43,6 +43,7 @@ pub struct ClusterState {
     repairs: Box<RepairLog>,
     scaling: Box<ScalingLog>,
     os_updates: Box<OsUpdateLog>,
+    patches: Box<PatchLog>,
 }
 
 /// The state file omits such a field, so a new field does not change the bytes of an existing state.
@@ -129,6 +130,8 @@ pub enum StateChange {
     SetRepairs(RepairLog),
     /// Records the nodes and the timers of the autoscaler.
     SetScaling(ScalingLog),
+    /// Records the progress and the failures of unattended patch releases.
+    SetPatches(Box<PatchLog>),
     /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
@@ -222,6 +225,10 @@ impl ClusterState {
 
     pub fn os_updates(&self) -> &OsUpdateLog {
         &self.os_updates
+    }
+
+    pub fn patches(&self) -> &PatchLog {
+        &self.patches
     }
 
     /// Whether the machine of `node` is marked for replacement.
@@ -372,6 +379,7 @@ impl ClusterState {
             StateChange::SetLastApply(last) => self.last_apply = Some(last.into()),
             StateChange::SetRepairs(log) => *self.repairs = log,
             StateChange::SetScaling(log) => *self.scaling = log,
+            StateChange::SetPatches(log) => self.patches = log,
             StateChange::Reset => *self = Self::default(),
         }
     }

@@ -80,6 +80,11 @@ fn wording(finding: &PlanFinding) -> Wording {
             ),
             "unless you reverted the file on purpose, pull its newest version first",
         ),
+        PlanFinding::MissedPatches(path) => note(&format!(
+            "`watch` has rolled out patch releases since `{}` was written. The cluster keeps its versions, and `apply` or \
+             `upgrade` adds them to the file; commit it then",
+            path.display()
+        )),
         PlanFinding::OtherKeyringKey => hinted(
             "the lock file has another `keyring_key`, so Castrum would trust another keyring",
             "merge this only if an administrator's `apply` or `keys reseal` wrote that line",

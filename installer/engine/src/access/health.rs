@@ -123,6 +123,9 @@ pub(crate) async fn await_health(
             releases.retain(|release| {
                 context.blueprint.software.get(release.name.as_str()).is_none_or(|declared| declared.wait)
             });
+            if let Some(run) = desired.state.patches().installing() {
+                releases.retain(|release| !run.already_unhealthy.contains(release.name.as_str()));
+            }
         }
         let health = ClusterHealth::new(desired, observed, &awaited, at);
         let Some(error) = health_error(&health) else { return (api, None) };

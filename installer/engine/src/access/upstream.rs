@@ -1,10 +1,11 @@
 //! Chooses the versions of upstream releases, and pins their checksums. A complete lock file needs no request.
 
+pub(crate) mod patches;
 mod servers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_artifacts::{ArtifactSpec, ResolvedSource, UpstreamSource};
+use castrum_artifacts::{ArtifactSpec, MirrorTrust, ResolvedSource, UpstreamSource};
 use castrum_config::stack::{minor_of, next_version, release_of};
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
@@ -27,7 +28,8 @@ pub(crate) async fn exact_version(
     let Some(project) = upstream.main_project().filter(|_| version.split('.').count() == 2) else {
         return Ok(version.to_owned());
     };
-    let newest = ReleaseServers::new(platform, pins)?.newest_patch(project, version).await?;
+    let newest =
+        ReleaseServers::new(platform, pins, MirrorTrust::Full)?.newest_patch(project, version).await?;
 
     // A mirror may lag behind.
     let pinned = platform
@@ -60,7 +62,7 @@ pub(crate) async fn resolve(
     let committed = pins.emulated_version().or(platform.pinned_version(pins));
     let keeps_minor = committed.is_some_and(|committed| is_same_minor(committed, &stack_version));
     let may_migrate = keeps_minor && upgraded.is_some() && next.emulated_version().is_none();
-    let servers = ReleaseServers::new(platform, pins)?;
+    let servers = ReleaseServers::new(platform, pins, MirrorTrust::Full)?;
     let resolver = &Resolver { platform, pins, stack_version, may_migrate, servers };
 
     let mut lookups = Vec::new();
@@ -92,13 +94,30 @@ pub(crate) async fn pin_upstream_variants(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     variants: &mut Pins,
 ) -> Result<(), Error> {
-    let servers = ReleaseServers::new(platform, pins)?;
+    pin_variants(&ReleaseServers::new(platform, pins, MirrorTrust::Full)?, pins, sources, variants).await
+}
+
+async fn pin_variants(
+    servers: &ReleaseServers<'_>,
+    pins: &Pins,
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
+    variants: &mut Pins,
+) -> Result<(), Error> {
     for (name, spec) in unpinned(sources, variants) {
         let ResolvedSource::Upstream(files) = &spec.source else { continue };
+        let previous = pins
+            .previous_components
+            .get(&name)
+            .and_then(|locked| locked.variants.get(&variants.architecture));
+
         let mut packages = Vec::new();
         for LockedPackage { name, version, .. } in &pins.components[&name].packages {
             for source in files.iter().filter(|source| source.file.package == *name) {
-                packages.push(servers.pin(source, version).await?);
+                let known = previous.and_then(|locked| source.pin_in(&locked.packages));
+                packages.push(match known.filter(|pin| pin.version == *version) {
+                    Some(pin) => pin.clone(),
+                    None => servers.pin(source, version).await?,
+                });
             }
         }
         let source = Some(spec.digest());

@@ -30,12 +30,16 @@ pub(super) fn begin_apply(
     values.entry(WATCH_SECTION.to_owned()).and_modify(|policy| *policy = policy_values(&context.blueprint));
     record.state.apply(StateChange::SetAppliedInfrastructure(values));
 
+    let applied = context.project.read_state()?.map(|applied| applied.pins);
+    if let Some(applied) = &applied {
+        let mut patches = record.state.patches().clone();
+        patches.follow_apply(applied, &record.pins);
+        record.state.apply(StateChange::SetPatches(patches.into()));
+    }
+
     let platform = platform_digest(context.platform(), &record.pins);
     let earlier = record.state.last_apply();
-    let has_other_pins = context
-        .project
-        .read_state()?
-        .is_none_or(|applied| platform_pins(&applied.pins) != platform_pins(&record.pins));
+    let has_other_pins = applied.is_none_or(|applied| platform_pins(&applied) != platform_pins(&record.pins));
     let is_platform_settled =
         earlier.is_some_and(|last| last.platform == platform && !last.is_platform_unfinished);
     let is_software_settled = earlier.is_none_or(|last| !last.is_software_unfinished);

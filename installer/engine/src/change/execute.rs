@@ -117,7 +117,7 @@ impl<'a> ApprovedPlan<'a> {
             plan: &report,
             software,
             bundle: intent.bundle,
-            requires_health: intent.goal.requires_health(),
+            requires_health: intent.goal.requires_health() || desired.state.patches().installing().is_some(),
             awaits_recovery: intent.has_restored_claims || report.data_loss.restores_claims(),
             is_unattended: intent.goal.is_unattended(),
         };

@@ -9,7 +9,7 @@ use castrum_planner::change::{Change, update_replacement_marks};
 use castrum_planner::desired::Desired;
 use castrum_planner::firewall::revoked_admin_access;
 use castrum_planner::observed::Observed;
-use castrum_planner::record::{ClusterRecord, StateChange};
+use castrum_planner::record::{ClusterRecord, Pins, StateChange};
 use castrum_planner::wireguard;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
@@ -20,6 +20,7 @@ use castrum_reconcile::Engine;
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
 use castrum_software::security;
+use castrum_state::store::Project;
 
 use super::administrators::{self, AdministratorChange};
 use super::billing::billed_items;
@@ -242,6 +243,7 @@ async fn follow_lock_file(
     intent: &mut Intent<'_>,
 ) -> Result<(), Error> {
     let Some((applied, wanted)) = context.project.read_state()?.zip(context.record()?) else { return Ok(()) };
+    notifier.show(missed_patches(&context.project, &applied.pins)?.as_slice());
     if applied.pins == wanted.pins || applied.state.applied_components().is_empty() {
         return Ok(());
     }
@@ -254,6 +256,13 @@ async fn follow_lock_file(
         replace_machines(context, notifier, intent.next.get_or_insert(wanted), &sites).await?;
     }
     Ok(())
+}
+
+/// The finding for a lock file that `watch` has left behind.
+pub(crate) fn missed_patches(project: &Project, applied: &Pins) -> Result<Option<PlanFinding>, Error> {
+    let is_behind = applied.patch_serial.is_some()
+        && project.locked_pins()?.is_some_and(|locked| locked.patch_serial < applied.patch_serial);
+    Ok(is_behind.then(|| PlanFinding::MissedPatches(project.lock_path())))
 }
 
 /// Returns the record to plan with. Adds moved groups and hosts, the emulated version and the intent's state changes to it, and to `intent.next`.

@@ -10,6 +10,8 @@ use castrum_planner::plan::{StepId, StepReason};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_project::stack_features::require_component;
+use castrum_software::kubernetes::inventory::image_users;
+use castrum_software::kubernetes::scope::Scope;
 use castrum_software::recipe::{repository_and_tag, split_image};
 use castrum_state::events::Events;
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -22,10 +24,13 @@ use super::images::{ImageBuilder, distinct};
 use crate::access::environment::cache;
 use crate::access::image_archive::{ImageParts, read_image};
 use crate::access::kubeconfig::AdminCredential;
-use crate::access::kubernetes::CERTIFICATE_TTL;
+use crate::access::kubernetes::{CERTIFICATE_TTL, kubernetes};
 use crate::access::master_command::{Masters, successes};
 use crate::access::push_port::PushPort;
 use crate::notifier::Notifier;
+
+/// Enough for the current image, a failed one and the target of a rollback.
+const KEPT_PUSHES: usize = 3;
 
 /// An image that the cluster's registry must have.
 pub(crate) struct RegistryImage<'a> {
@@ -76,18 +81,43 @@ pub(crate) async fn push_missing(
     let registry = Registry::connect(context, notifier).await?;
     let missing = registry.on_each_master(|port| missing_images(port, &images)).await?;
 
-    for (index, RegistryImage { name, tag, parts, .. }) in images.into_iter().enumerate() {
+    for (index, RegistryImage { name, tag, digest, parts }) in images.into_iter().enumerate() {
         let masters: Vec<_> = missing.keys().filter(|master| missing[*master].contains(&index)).collect();
         if masters.is_empty() {
             continue;
         }
 
+        let parts = match parts.await {
+            // After a rollback, Debian may no longer have the packages. Pods name the digest, so they need no tag.
+            Err(_) if registry.has_digest(&masters, &name, &digest).await => continue,
+            parts => parts?,
+        };
         let id = StepId::PushImage { name: format!("{name}:{tag}") };
         events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::ImageNotInRegistry });
-        let stored = registry.push_to(masters, &parts.await?, &name, &tag).await?;
+        let stored = registry.push_to(masters, &parts, &name, &tag).await?;
         events.emit(EventKind::StepDone { id, outcome: format!("stored on {}", stored.iter().join(", ")) });
     }
     Ok(())
+}
+
+/// Deletes the oldest pushes of the package image `image`, which would otherwise fill the registry over time.
+pub(crate) async fn prune_package_image(
+    context: &Context,
+    notifier: &dyn Notifier,
+    image: &str,
+) -> Result<(), Error> {
+    let registry = Registry::connect(context, notifier).await?;
+    let reference = repository_and_tag(image);
+    let mut pushes = registry.list().await?;
+    pushes.retain(|push| format!("{}:{}", push.name, push.tag) == reference);
+    pushes.truncate(pushes.len().saturating_sub(KEPT_PUSHES));
+
+    let users = image_users(&kubernetes(context).await?.client, &Scope::All).await?;
+    let is_unused = |push: &&StoredImage| users.keys().all(|used| !used.ends_with(&push.digest));
+    match pushes.iter().take_while(is_unused).last() {
+        Some(last) => registry.delete(last).await,
+        None => Ok(()),
+    }
 }
 
 /// The indexes of the images whose tag is missing or has another digest.
@@ -122,6 +152,13 @@ impl<'a> Registry<'a> {
         });
         let ports = successes(notifier, join_all(ports).await)?;
         Ok(Self { notifier, ports })
+    }
+
+    /// Whether all `masters` have the manifest, under any tag or none.
+    async fn has_digest(&self, masters: &[&NodeName], name: &str, digest: &Digest) -> bool {
+        let reference = format!("sha256:{digest}");
+        let checks = masters.iter().map(|master| self.ports[*master].has_image(name, &reference, digest));
+        join_all(checks).await.iter().all(|found| matches!(found, Ok(true)))
     }
 
     /// The pushes that any master has, sorted.

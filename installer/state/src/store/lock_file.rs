@@ -32,6 +32,9 @@ struct LockFile {
     default_os: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     defaults_version: Option<u32>,
+    /// See [`Pins::patch_serial`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    patch_serial: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stack: Option<LockedStack>,
     /// The account of each site, and the node name of each listed host. They lead to the masters if the state is lost.
@@ -111,6 +114,7 @@ pub(super) fn to_text(pins: &Pins, keyring_key: Option<String>) -> String {
         keyring_key,
         default_os: pins.default_os.clone(),
         defaults_version: pins.defaults_version,
+        patch_serial: pins.patch_serial,
         stack: pins.stack.clone(),
         sites: map_values(&pins.sites, |site| LockedSite { node_addresses: BTreeMap::new(), ..site.clone() }),
         charts: map_values(&pins.software.charts, |chart| FlowMap(chart.clone())),
@@ -143,6 +147,7 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
         architecture,
         default_os: file.default_os,
         defaults_version: file.defaults_version,
+        patch_serial: file.patch_serial,
         stack: file.stack,
         agent: binaries.agent.map(|agent| agent.0),
         agent_variants: map_values(&binaries.agent_variants, |agent| agent.0.clone()),

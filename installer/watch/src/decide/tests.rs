@@ -1,8 +1,15 @@
-use castrum_model::names::{NodeName, ResourcePath};
-use castrum_planner::record::DownNode;
+use std::collections::BTreeSet;
+
+use castrum_model::maintenance::MaintenanceWindow;
+use castrum_model::names::{Digest, NodeName, ResourcePath};
+use castrum_model::package::LockedPackage;
+use castrum_planner::record::{
+    DownNode, LockedComponent, Patch, PatchFailure, PatchLog, PatchRun, PatchTarget, Pins,
+};
 
 use super::*;
 use crate::node::tests::cluster;
+use crate::patches::{FoundPatch, PatchSearch};
 
 /// A change to the facts, the expected action, and the names of the expected alerts.
 type Case = (fn(&mut Facts), Option<Action>, &'static [&'static str]);
@@ -145,4 +152,116 @@ fn timers_are_saved_once_and_not_after_a_failed_apply() {
         let has_timer = matches!(change, Some(StateChange::SetRepairs(log)) if log.has_timer(&name(3)));
         assert_eq!(has_timer, is_saved, "{has_health} {has_obstacle}");
     }
+}
+
+/// A healthy cluster in its maintenance window, for whose components `first` and `second` a search has found patches.
+fn with_patches() -> Facts {
+    let pins = |version: &str| {
+        let mut pins = Pins::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
+        for name in ["first", "second"] {
+            let packages = vec![LockedPackage {
+                name: name.to_owned(),
+                version: version.to_owned(),
+                architecture: "amd64".to_owned(),
+                sha256: Digest::of(b""),
+                size: 0,
+                path: None,
+            }];
+            pins.components
+                .insert(name.parse().unwrap(), LockedComponent { packages, ..LockedComponent::default() });
+        }
+        pins
+    };
+    let found = ["first", "second"].map(|name| FoundPatch {
+        patch: Patch::between(PatchTarget::Component(name.parse().unwrap()), &pins("1"), &pins("2")).unwrap(),
+        releases: BTreeSet::new(),
+        pins: pins("2"),
+    });
+
+    Facts {
+        patch_window: Some(MaintenanceWindow { schedule: "0 1 * * *".to_owned(), duration_seconds: 60 }),
+        patches: Some(PatchSearch { found: found.into(), errors: BTreeSet::new() }),
+        ..observed(&[])
+    }
+}
+
+fn patch_run(index: usize) -> PatchRun {
+    PatchRun {
+        patch: with_patches().patches.unwrap().found.remove(index).patch,
+        releases: BTreeSet::new(),
+        already_unhealthy: BTreeSet::new(),
+        window: NOW,
+        is_rolling_back: false,
+    }
+}
+
+fn begin_patch(index: usize) -> Action {
+    let pins = with_patches().patches.unwrap().found.remove(index).pins;
+    Action::BeginPatch { run: Box::new(patch_run(index)), pins: Box::new(pins) }
+}
+
+fn edit_patch_log(facts: &mut Facts, edit: impl FnOnce(&mut PatchLog)) {
+    let mut log = facts.state.patches().clone();
+    edit(&mut log);
+    facts.state.apply(StateChange::SetPatches(log.into()));
+}
+
+fn fail_first_patch(facts: &mut Facts, failure: PatchFailure) {
+    edit_patch_log(facts, |log| log.record_failure(patch_run(0).patch, failure));
+}
+
+fn close_window(facts: &mut Facts) {
+    facts.patch_window = Some(MaintenanceWindow { schedule: "0 0 * * *".to_owned(), duration_seconds: 60 });
+}
+
+#[test]
+fn patch_begins_only_in_the_window_of_a_healthy_cluster_but_is_finished_at_any_time() {
+    let unfinished = |facts: &mut Facts| {
+        close_window(facts);
+        edit_patch_log(facts, |log| log.run = Some(patch_run(0)));
+    };
+    let without_api = |facts: &mut Facts| facts.health.as_mut().unwrap().api_error = Some(String::new());
+    check(
+        with_patches,
+        &[
+            (|facts| facts.patches = None, Some(Action::ObservePatches), &[]),
+            (|_| {}, Some(begin_patch(0)), &[]),
+            (|facts| facts.patch_window = None, None, &[]),
+            (close_window, None, &[]),
+            (|facts| facts.awaits_reboot = true, None, &[]),
+            (|facts| facts.nodes = cluster(2, &[3]), None, &["node-down"]),
+            (without_api, None, &[]),
+            (|facts| facts.obstacle = Some(waiting("it failed")), None, &["waiting"]),
+            (|facts| facts.memory.searched_patches_at = Some(Timestamp(1)), None, &[]),
+            (unfinished, Some(Action::Run(Repair::FinishPatch)), &[]),
+        ],
+    );
+}
+
+#[test]
+fn failed_patch_holds_up_no_other_and_only_a_postponed_one_is_tried_again() {
+    fn postponed(at: Timestamp) -> PatchFailure {
+        PatchFailure::Postponed { at, cause: String::new() }
+    }
+    let rolled_back =
+        |facts: &mut Facts| fail_first_patch(facts, PatchFailure::RolledBack { cause: String::new() });
+    let unobserved_release = |facts: &mut Facts| {
+        facts.lacks_charts = true;
+        facts.software = None;
+        facts.patches.as_mut().unwrap().found[0].releases.insert("db".parse().unwrap());
+    };
+    check(
+        with_patches,
+        &[
+            (rolled_back, Some(begin_patch(1)), &["patch-failed"]),
+            (|facts| fail_first_patch(facts, PatchFailure::Undone), Some(begin_patch(1)), &[]),
+            (|facts| fail_first_patch(facts, postponed(NOW)), Some(begin_patch(1)), &["patch-failed"]),
+            (
+                |facts| fail_first_patch(facts, postponed(Timestamp(0))),
+                Some(begin_patch(0)),
+                &["patch-failed"],
+            ),
+            (unobserved_release, Some(begin_patch(1)), &["waiting"]),
+        ],
+    );
 }

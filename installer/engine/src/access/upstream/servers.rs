@@ -27,13 +27,13 @@ pub(super) struct ReleaseServers<'a> {
 }
 
 impl<'a> ReleaseServers<'a> {
-    pub(super) fn new(platform: PlatformSpec<'a>, pins: &'a Pins) -> Result<Self, Error> {
+    pub(super) fn new(platform: PlatformSpec<'a>, pins: &'a Pins, trust: MirrorTrust) -> Result<Self, Error> {
         // The message omits the value, which may hold a password.
         if mirror_of_all_projects().is_some_and(|url| !is_download_url(&url)) {
             return Err(Error::usage(format!("`{UPSTREAM_MIRROR}` is not the URL of a mirror"))
                 .hint("use an `https://`, `http://` or `file:///` URL without a query, and put a login in `~/.netrc`"));
         }
-        Ok(Self { platform, pins, client: UpstreamClient::new(MirrorTrust::Full) })
+        Ok(Self { platform, pins, client: UpstreamClient::new(trust) })
     }
 
     /// The newest patch release of the version `minor` of the stack's main `project`.
@@ -92,6 +92,11 @@ impl<'a> ReleaseServers<'a> {
         let hint = match error {
             ArtifactError::NotOnServer { .. } => {
                 format!("name an existing release in `{field}`, or check {mirror}")
+            }
+            ArtifactError::WrongSignature { .. } | ArtifactError::Unsigned { .. } => {
+                format!(
+                    "check {mirror}, or name an earlier release in `{field}`; a new signer needs a newer Castrum"
+                )
             }
             _ => {
                 format!("check the network, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in {mirror}")

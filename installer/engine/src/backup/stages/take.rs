@@ -1,5 +1,7 @@
 //! The backups that precede the loss of data, or a change that cannot be undone.
 
+use std::collections::BTreeSet;
+
 use castrum_model::backup::{Backup, BackupReason, Consistency};
 use castrum_model::names::ReleaseName;
 use castrum_model::volumes::ClaimName;
@@ -49,26 +51,49 @@ pub(crate) async fn back_up_before_upgrade(
     name: &ReleaseName,
     namespace: &str,
 ) -> Result<(), Error> {
-    if !context.has_kubernetes_api() {
-        return Ok(());
-    }
-
-    let work = async {
-        let claims = claims_of_release(context, name, namespace).await?;
-        let backups = back_up_claims(context, notifier, &claims).await?;
-        if !backups.is_empty() {
-            let runner = BackupRunner::open_default(context, notifier).await?;
-            runner.verify(&backups).await.into_result("some backups were not verified")?;
-        }
-        Ok::<_, Error>(())
-    };
-    work.await.map_err(|error| {
+    back_up_release(context, notifier, name, namespace).await.map_err(|error| {
         error
             .context(format!(
                 "`{name}` was not upgraded, because its data format changes and the backup failed"
             ))
             .hint(RETRY_HINT)
     })
+}
+
+/// Takes tested backups of the data that a patch puts at risk: the claims of `releases`, or without any, the components' data.
+pub(crate) async fn back_up_before_patch(
+    context: &Context,
+    notifier: &dyn Notifier,
+    releases: &BTreeSet<ReleaseName>,
+) -> Result<(), Error> {
+    let failed = |error: Error| error.context("the backup failed");
+    if releases.is_empty() && context.has_machines() {
+        back_up(context, notifier, Selection::Components).await.map_err(failed)?;
+    }
+    for name in releases {
+        let namespace = &context.blueprint.software[name].namespace;
+        back_up_release(context, notifier, name, namespace).await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+async fn back_up_release(
+    context: &Context,
+    notifier: &dyn Notifier,
+    name: &ReleaseName,
+    namespace: &str,
+) -> Result<(), Error> {
+    if !context.has_kubernetes_api() {
+        return Ok(());
+    }
+
+    let claims = claims_of_release(context, name, namespace).await?;
+    let backups = back_up_claims(context, notifier, &claims).await?;
+    if !backups.is_empty() {
+        let runner = BackupRunner::open_default(context, notifier).await?;
+        runner.verify(&backups).await.into_result("some backups were not verified")?;
+    }
+    Ok(())
 }
 
 /// Leaves out the claims that have no data, or are annotated `skip`.

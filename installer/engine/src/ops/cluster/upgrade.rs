@@ -33,7 +33,7 @@ use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::{ApplyOptions, Goal, Intent};
 use crate::change::operation::Operation;
-use crate::change::prepare::replace_machines;
+use crate::change::prepare::{missed_patches, replace_machines};
 use crate::change::report::PlanReport;
 use crate::change::safeguards::{accept_image_settings, refuse_forbidden};
 use crate::finding::version_findings;
@@ -180,6 +180,12 @@ pub async fn upgrade(
             && plan_software(context, frontend, &record).await?.is_empty()
         {
             frontend.show(&version_findings(context.platform().version_notes(&record, ClusterAge::Existing)));
+            if let Some(finding) = missed_patches(&context.project, &record.pins)? {
+                frontend.show(&[finding]);
+                if !frontend.is_dry_run() {
+                    context.project.write_lock_file(&record.pins)?;
+                }
+            }
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");

@@ -6,6 +6,7 @@
 mod alerts;
 mod node_objects;
 mod observation;
+mod patches;
 mod repair;
 mod scaling;
 
@@ -24,6 +25,8 @@ use crate::backup::health::BackupHealth;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, WATCH};
 use crate::change::out_of_service::taint_stopped_nodes;
+use crate::notifier::fetch_events;
+use crate::software::patches::search_patches;
 use node_objects::observe_readiness;
 use observation::{Observation, observe_health, plan_software, snapshot};
 use repair::{reboot, save};
@@ -124,6 +127,17 @@ impl Watch {
                 Action::ObserveSoftware => {
                     facts.software = Some(plan_software(context, preview, record).await.map_err(summary));
                 }
+                Action::ObservePatches => {
+                    let events = fetch_events(frontend);
+                    let used = desired.used_components();
+                    facts.patches =
+                        Some(Box::pin(search_patches(context, &record.pins, &used, &events)).await);
+                }
+                Action::BeginPatch { run, pins } => {
+                    drop(observation);
+                    pass.actions.extend(Box::pin(patches::begin(&operation, *run, &pins, now)).await?);
+                    return Ok(());
+                }
                 Action::Reboot(node) => match reboot(&operation, preview, &facts.nodes, &node).await {
                     Ok(true) => {
                         pass.actions.push(format!("rebooted {node}"));
@@ -161,9 +175,15 @@ impl Watch {
             std::future::pending::<!>().await
         };
 
+        let work = Box::pin(async {
+            if repair.is_patch() {
+                return patches::finish(operation, now).await;
+            }
+            repair::run(&repair, operation, &context.existing_record()?, now).await
+        });
         let result = tokio::select! {
             biased;
-            result = Box::pin(repair::run(&repair, operation, now)) => result,
+            result = work => result,
             never = preempt => match never {},
         };
         let result = match result {

@@ -1,6 +1,7 @@
 //! Gathers the facts of one pass.
 
 use castrum_config::blueprint::{Blueprint, Group};
+use castrum_model::maintenance::MaintenanceWindow;
 use castrum_model::names::{GroupName, Timestamp};
 use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
@@ -60,6 +61,7 @@ impl Observation {
             scaled_groups: scaled_groups(blueprint).map(|(name, _)| name.clone()).collect(),
             namespaces: namespaces.collect(),
             lacks_charts: blueprint.software.keys().any(|name| !charts.contains_key(name)),
+            patch_window: patch_window(blueprint, &record).cloned(),
             memory: memory.clone(),
             obstacle: apply_obstacle(context.platform(), context.applied.as_ref(), &record)?,
             causes: health.root_causes(desired, observed, &[], plan.now),
@@ -71,7 +73,9 @@ impl Observation {
 
 /// The facts by which the policy judges `plan`.
 pub(super) fn plan_facts(nodes: Vec<WatchedNode>, preview: &Preview, plan: &PlanReport) -> Facts {
+    let mut heartbeats = preview.desired.nodes.keys().filter_map(|node| preview.observed.heartbeat(node));
     Facts {
+        awaits_reboot: heartbeats.any(|heartbeat| heartbeat.status.reboot_required),
         nodes,
         state: preview.desired.state.clone(),
         unobserved: preview.observed.unobserved.clone(),
@@ -79,6 +83,15 @@ pub(super) fn plan_facts(nodes: Vec<WatchedNode>, preview: &Preview, plan: &Plan
         blocked_removals: plan.blocked_removals.clone(),
         ..Facts::default()
     }
+}
+
+/// A minor upgrade that is not committed must keep the target of its rollback.
+pub(super) fn patch_window<'a>(
+    blueprint: &'a Blueprint,
+    record: &ClusterRecord,
+) -> Option<&'a MaintenanceWindow> {
+    let is_exempt = record.pins.emulated_version().is_some();
+    if is_exempt { None } else { blueprint.maintenance_window() }
 }
 
 pub(super) fn snapshot(preview: &Preview, now: Timestamp) -> Snapshot<'_> {

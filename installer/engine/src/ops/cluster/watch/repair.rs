@@ -2,7 +2,7 @@
 
 use castrum_model::names::{NodeName, ResourcePath, Role, Timestamp};
 use castrum_planner::plan::StepId;
-use castrum_planner::record::StateChange;
+use castrum_planner::record::{ClusterRecord, StateChange};
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_provider::{FailureClass, PowerState};
@@ -24,16 +24,18 @@ use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::Plan;
 use crate::change::quorum::require_quorum_without;
+use crate::change::safeguards::irreversible_differences;
 
-/// Runs the repair, and returns a sentence that describes it. `None` if there turns out to be nothing to do.
+/// Runs the repair from `record`, and returns a sentence that describes it. `None` if there turns out to be nothing to do.
 pub(super) async fn run(
     repair: &Repair,
     operation: &Operation<'_>,
+    record: &ClusterRecord,
     now: Timestamp,
 ) -> Result<Option<String>, Error> {
     let Operation { context, frontend, .. } = *operation;
     let policy = &context.blueprint.watch;
-    let mut checked = plan(repair, operation, now).await?;
+    let mut checked = plan(repair, operation, record, now).await?;
 
     // This plan is from a new observation, so the policy must hold for it too.
     let Plan { preview, report, .. } = checked.plan();
@@ -86,20 +88,23 @@ pub(super) async fn run(
 async fn plan<'a>(
     repair: &Repair,
     operation: &Operation<'a>,
+    record: &ClusterRecord,
     now: Timestamp,
 ) -> Result<CheckedPlan<'a>, Error> {
     let policy = &operation.context.blueprint.watch;
+    let patches_releases = record.state.patches().run.as_ref().is_some_and(|run| !run.releases.is_empty());
+    let changes_releases = *repair == Repair::Software || (repair.is_patch() && patches_releases);
+    let goal = if changes_releases { Goal::RepairSoftware } else { Goal::RepairPlatform };
     let plan = async |allows_restores| {
-        let mut record = operation.context.existing_record()?;
+        let mut record = record.clone();
         if let Some(change) = repair.state_change(&record.state, now) {
             record.state.apply(change);
         }
-        let goal = if *repair == Repair::Software { Goal::RepairSoftware } else { Goal::RepairPlatform };
         checked_plan(operation, Intent { goal, allows_restores, next: Some(record), ..Intent::default() })
             .await
     };
 
-    let is_repair = !matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_));
+    let is_repair = !repair.is_patch() && !matches!(repair, Repair::AddNodes(_) | Repair::RemoveNodes(_));
     let checked = plan(is_repair && policy.max_backup_age_seconds.is_some()).await?;
     let Plan { report, preview, .. } = checked.plan();
 
@@ -109,6 +114,11 @@ async fn plan<'a>(
         preview.removals().iter().filter_map(ResourcePath::node).any(|node| scaling.is_leaving(&node));
     if let Some(loss) = report.data_loss.losses.first().filter(|_| is_shrinking || !is_repair) {
         return Err(Error::refused(format!("the change would lose {loss}")));
+    }
+    if *repair == Repair::BeginPatch
+        && let Some((component, _)) = irreversible_differences(&report.changes).next()
+    {
+        return Err(Error::refused(format!("the change of `{component}` could not be rolled back")));
     }
     if !is_repair {
         return Ok(checked);

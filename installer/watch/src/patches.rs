@@ -1,0 +1,113 @@
+//! Decides when `watch` installs which patch release.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::{ReleaseName, Timestamp};
+use castrum_planner::health::NodeHealth;
+use castrum_planner::record::{Patch, PatchFailure, PatchLog, PatchRun, Pins};
+use castrum_planner::software::SoftwarePlan;
+
+use crate::action::Action;
+use crate::alert::{Alert, WatchAlert};
+use crate::facts::Facts;
+
+/// The pause before a window's next search, and before another attempt at a patch that could not begin.
+const RETRY_MILLIS: u64 = 3_600_000;
+
+/// The result of a search for patch releases.
+#[derive(Debug, Default)]
+pub struct PatchSearch {
+    /// In the order of installation.
+    pub found: Vec<FoundPatch>,
+    /// The sources that could not be read, and the releases that were not accepted.
+    pub errors: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub struct FoundPatch {
+    pub patch: Patch,
+    /// The releases that use the image.
+    pub releases: BTreeSet<ReleaseName>,
+    /// The cluster's pins with the patch.
+    pub pins: Pins,
+}
+
+pub(crate) enum NextPatch {
+    NotNow,
+    Take(Action),
+    /// The search has found nothing more to install. The log has its result.
+    Done(Box<PatchLog>),
+}
+
+/// The next step for a cluster that needs no repair. Nodes reboot in the same window, and a reboot during a rollout would look
+/// like a bad version, so the reboots come first.
+pub(crate) fn next_patch(facts: &Facts, now: Timestamp) -> NextPatch {
+    let window = facts.patch_window.as_ref().and_then(|window| window.opened_at(now));
+    let (Some(window), Some(health)) = (window, &facts.health) else { return NextPatch::NotNow };
+    let is_healthy = health.api_error.is_none() && health.nodes.values().all(NodeHealth::is_healthy);
+    let is_recent = |at: Timestamp| now.since(at) < RETRY_MILLIS;
+    if !is_healthy || facts.awaits_reboot || facts.memory.searched_patches_at.is_some_and(is_recent) {
+        return NextPatch::NotNow;
+    }
+
+    let Some(search) = &facts.patches else { return NextPatch::Take(Action::ObservePatches) };
+    let mut log = facts.state.patches().clone();
+    let may_retry =
+        |failure: &PatchFailure| matches!(failure, PatchFailure::Postponed { at, .. } if !is_recent(*at));
+    let software = facts.software.as_ref().and_then(|plan| plan.as_ref().ok());
+
+    for FoundPatch { patch, releases, pins } in &search.found {
+        if !log.failures_of(patch).all(may_retry) {
+            continue;
+        }
+        if let Some(release) = releases.iter().find(|release| !is_as_applied(software, release)) {
+            let cause = format!("the release `{release}` differs from the last `apply`");
+            log.record_failure(patch.clone(), PatchFailure::Postponed { at: now, cause });
+            continue;
+        }
+
+        let unhealthy = health.releases.iter().filter(|(_, problems)| !problems.is_empty());
+        let run = PatchRun {
+            patch: patch.clone(),
+            releases: releases.clone(),
+            already_unhealthy: unhealthy.map(|(name, _)| name.clone()).collect(),
+            window,
+            is_rolling_back: false,
+        };
+        return NextPatch::Take(Action::BeginPatch { run: Box::new(run), pins: Box::new(pins.clone()) });
+    }
+
+    log.forget_postponed(|postponed| search.found.iter().all(|found| found.patch != *postponed));
+    log.search_errors.clone_from(&search.errors);
+    NextPatch::Done(log.into())
+}
+
+/// Whether an upgrade of `release` would change nothing but its image.
+fn is_as_applied(software: Option<&SoftwarePlan>, release: &ReleaseName) -> bool {
+    software.is_some_and(|plan| {
+        let mut changes = plan.changes.iter().chain(&plan.postponed);
+        plan.unobserved.is_none()
+            && changes.all(|change| change.name != *release)
+            && plan.skipped.iter().all(|skipped| skipped.name != *release)
+    })
+}
+
+/// The alerts for the patches that need a person.
+pub(crate) fn patch_alerts(log: &PatchLog) -> Vec<Alert> {
+    let failed = log.failures.iter().filter_map(|(patch, failure)| {
+        let message = match failure {
+            PatchFailure::Postponed { cause, .. } => format!("{patch} could not be installed yet: {cause}"),
+            PatchFailure::RolledBack { cause } => {
+                format!(
+                    "{patch} has failed and is rolled back; only `castrum upgrade` tries it again: {cause}"
+                )
+            }
+            PatchFailure::Undone => return None,
+        };
+        Some((WatchAlert::PatchFailed(patch.target.to_string()), message))
+    });
+
+    let errors = Vec::from_iter(log.search_errors.iter().map(String::as_str)).join("; ");
+    let search = (!errors.is_empty()).then(|| (WatchAlert::PatchFailed(String::new()), errors));
+    failed.chain(search).collect()
+}
