@@ -17,6 +17,7 @@ export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 OIDC_VERSION := 9.18.0
 export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
 export CASTRUM_PROMTOOL := $(abspath $(TARGET)/promtool/promtool)
+export CASTRUM_NTFY := $(abspath $(TARGET)/ntfy/ntfy)
 OLD_VERSION := $(abspath $(TARGET)/castrum-0.2.0)
 export CASTRUM_OLD_BIN := $(OLD_VERSION)/castrum
 export CASTRUM_CONFORMANCE := $(abspath $(TARGET)/conformance)
@@ -210,6 +211,7 @@ STEPS_clouds-boot := setup-clouds $(BOOTED:%=run-boot-%)
 STEPS_wireguard := setup-clouds setup-wireguard run-wireguard
 STEPS_e2e := agent run-e2e
 STEPS_kubernetes := setup-oidc setup-promtool agent run-kubernetes
+STEPS_defaults := setup-receivers run-defaults
 STEPS_outages := setup-promtool run-outages
 STEPS_upgrade := setup-old-version run-upgrade
 STEPS_servers := setup-servers run-servers
@@ -264,6 +266,10 @@ setup-promtool:
 	@test -x $(CASTRUM_PROMTOOL) || { mkdir -p $(TARGET)/promtool && cd $(TARGET)/promtool && \
 		{ apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; } && \
 		dpkg-deb --fsys-tarfile *.deb | tar -x --strip-components 3 ./usr/bin/promtool && rm *.deb; }
+
+setup-receivers:
+	@tests/scripts/packages.sh receivers
+	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/suites/defaults/alerts/ntfy.sh $(dir $(CASTRUM_NTFY))
 
 setup-old-version:
 	@tests/suites/upgrade/build-old.sh $(OLD_VERSION)

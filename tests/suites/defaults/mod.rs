@@ -1,6 +1,8 @@
 //! With default settings, nothing is silently wrong, lost or exposed. The scenarios share one server, and each removes
 //! what it has added.
 
+mod alerts;
+
 use serde_json::json;
 
 use crate::kubernetes::apply;
@@ -12,6 +14,7 @@ fn defaults_are_right_and_safe() {
     world.set("groups.masters.schedulable", json!(true));
     world.set("groups.masters.ingress", json!(true));
 
-    let scenarios = [&[setup("apply", &apply)][..], &[teardown("destroy", &TestCluster::destroy_ok)]];
+    let scenarios =
+        [&[setup("apply", &apply)][..], alerts::SCENARIOS, &[teardown("destroy", &TestCluster::destroy_ok)]];
     run_scenarios("defaults", &world, &scenarios.concat());
 }

@@ -19,7 +19,7 @@ use crate::world::{
 
 const WEB: Option<&str> = Some("default/web");
 const MIRROR_PASSWORD: &str = "open-sesame-42";
-const WEBHOOK_URL: &str = "http://127.0.0.1:9/hooks/only-we-know";
+const HEARTBEAT_URL: &str = "http://127.0.0.1:9/hooks/only-we-know";
 const RESOLVER: &str = include_str!("basics/resolver.py");
 /// Answers an upload with its size.
 const UPLOAD_SCRIPT: &str = "busybox mkdir cgi-bin; \
@@ -43,7 +43,7 @@ fn cluster_has_what_charts_expect() {
     let world = TestCluster::kubernetes("basics", SMALL);
     world.set("groups.public.openPorts", json!(["8080/tcp"]));
     world.set("stack.settings.prometheus.scrapeSeconds", json!(10));
-    world.set("alerts.webhook", json!(WEBHOOK_URL));
+    world.set("alerts.heartbeat", json!(HEARTBEAT_URL));
     fs::write(world.dir().join("login"), format!("puller:{MIRROR_PASSWORD}\n")).expect("the file is written");
     apply(&world);
 
@@ -352,7 +352,7 @@ fn support_bundle_has_no_secret_and_survives_a_dead_node(world: &TestCluster) {
     let keys = ClusterSecrets::collect(world);
 
     // A component that logs secrets, on a node that stays up and on one that goes down.
-    let logged = [MIRROR_PASSWORD, WEBHOOK_URL, "value-of-a-secret", generated.trim()];
+    let logged = [MIRROR_PASSWORD, HEARTBEAT_URL, "value-of-a-secret", generated.trim()];
     let line = format!("careless {} &Container{{Env:value-in-the-blueprint}}", logged.join(" "));
     for node in ["masters-1", "public-1"] {
         let cgroup = "/sys/fs/cgroup/system.slice/castrum-kube-proxy.service/cgroup.procs";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{MASTERS, await_healthy, runbook};
-use crate::kubernetes::printed;
+use crate::kubernetes::{apply, printed};
 use crate::world::{Scenario, TestCluster, poll_until, scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -25,7 +25,7 @@ const NODE: &str = "agents-1";
 pub(super) fn configure(world: &TestCluster) {
     let url = format!("http://127.0.0.1:{PORT}");
     fs::write(world.dir().join("chat-url"), format!("{url}/chat\n")).expect("the file is written");
-    world.set("alerts", json!({ "webhook": "file:chat-url", "heartbeat": format!("{url}/heartbeat") }));
+    world.set("alerts.heartbeat", json!(format!("{url}/heartbeat")));
 }
 
 /// The receivers on the masters. Dropping them also undoes the fault.
@@ -36,7 +36,7 @@ impl<'a> Receivers<'a> {
         let script = include_str!("receiver.py");
         let command = format!(
             "cat >/run/receiver.py <<'END'\n{script}END\n: >{REQUEST_LOG}\n\
-             systemd-run --collect --unit=receiver -p StandardOutput=append:{REQUEST_LOG} python3 /run/receiver.py {PORT}"
+             systemd-run --collect --unit=receiver -p StandardOutput=append:{REQUEST_LOG} python3 /run/receiver.py 127.0.0.1 {PORT}"
         );
         for master in MASTERS {
             world.exec(master, &command);
@@ -77,6 +77,8 @@ fn status_warns_of_failed_deliveries(world: &TestCluster) {
 
 fn stopped_node_agent_is_reported_and_repaired(world: &TestCluster) {
     let receivers = Receivers::start(world);
+    world.set("alerts.webhook", json!("file:chat-url"));
+    apply(world);
     world.exec(NODE, "systemctl stop castrum-agent");
 
     receivers.await_requests(2, "/heartbeat", &["Watchdog"]);
@@ -89,7 +91,12 @@ fn stopped_node_agent_is_reported_and_repaired(world: &TestCluster) {
 
     // Each master may send the first heartbeat, so only one more proves that it repeats.
     receivers.await_requests(MASTERS.len() + 1, "/heartbeat", &["Watchdog"]);
-    assert!(!receivers.requests("/chat").concat().contains("Watchdog"));
+    let chat = receivers.requests("/chat");
+    for title in ["test message", "NodeAgentDown is firing", "NodeAgentDown is resolved"] {
+        let count = chat.iter().filter(|request| request.contains(title)).count();
+        assert_eq!(count, 1, "three masters send `{title}` once: {chat:#?}");
+    }
+    assert!(!chat.concat().contains("Watchdog"));
     assert!(!receivers.requests("/heartbeat").concat().contains(ALERT));
 }
 

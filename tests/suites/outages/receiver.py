@@ -1,4 +1,4 @@
-"""Answers like a chat's incoming webhook on the given loopback port, and prints each request as one line."""
+"""Answers like a chat's incoming webhook on the given address and port, and prints each request as one line."""
 
 import json
 import sys
@@ -14,4 +14,4 @@ class Receiver(BaseHTTPRequestHandler):
         self.wfile.write(b"ok")
 
 
-HTTPServer(("127.0.0.1", int(sys.argv[1])), Receiver).serve_forever()
+HTTPServer((sys.argv[1], int(sys.argv[2])), Receiver).serve_forever()
