@@ -19,7 +19,7 @@ use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 use super::{ClusterView, Opts};
 
-pub(super) const REBOOT_HINT: &str = "run `castrum upgrade --os`";
+pub(super) const REBOOT_HINT: &str = "run `castrum upgrade --os`, or leave it to a `maintenance` window";
 
 /// The preflight results of the sites and of the selected nodes.
 pub struct Preflight<'a> {

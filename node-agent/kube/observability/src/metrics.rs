@@ -12,6 +12,7 @@ use castrum_kube_api::https::{self, HostProblem};
 use castrum_kube_api::keys::ROLLBACKS;
 use castrum_kube_api::pods::container_statuses;
 use castrum_kube_api::quantity::parse_bytes;
+use castrum_kube_api::reboots::{self, RebootState, Stage};
 use castrum_kube_api::records::recorded;
 use castrum_kube_api::volumes::Volume;
 use castrum_kube_runtime::api::{self, NODE_LABEL};
@@ -88,6 +89,16 @@ fn rollbacks(map: &ConfigMap) -> Option<String> {
     Some(lines.concat())
 }
 
+/// When the node that has its turn was allowed to reboot.
+fn reboot(map: &ConfigMap) -> Option<String> {
+    if map.name_any() != reboots::CONFIG_MAP {
+        return None;
+    }
+    let turn = recorded::<RebootState>(map, reboots::DATA_KEY)?.turn?;
+    let Stage::Rebooting { since } = turn.stage else { return None };
+    Some(format!("castrum_reboot_timestamp_seconds{{node=\"{}\"}} {}\n", turn.node, since.0 / 1000))
+}
+
 /// Quotes a text that a tenant may have written.
 fn label_value(text: &str) -> String {
     let short: String = text.chars().take(MAX_LABEL_CHARS).collect();
@@ -101,7 +112,10 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
     let restarts = controller.watch_all(&client, restarts);
     let claim_sizes = controller.watch(Api::all(client.clone()), NODE_LABEL, size_series);
     let reports = controller.watch(api::config_maps(&client), "", |map| {
-        backup_status(map).or_else(|| expiring_certificates(map)).or_else(|| rollbacks(map))
+        backup_status(map)
+            .or_else(|| expiring_certificates(map))
+            .or_else(|| rollbacks(map))
+            .or_else(|| reboot(map))
     });
 
     let (publish, page) = watch::channel(String::new());

@@ -151,3 +151,26 @@ tests:
           - {labels: '{alertname="ObjectNotReady",name="vault"}', value: 1}
           - {labels: '{alertname="HttpsCertificateMissing",name="web"}', value: 1}
           - {labels: '{alertname="ReleaseRolledBack",release="web"}', value: 1}
+
+  # A planned reboot raises no alert for 15 minutes, and only the masters can announce one.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="node",node="rebooting"}', values: 0+0x200}
+      - {series: 'castrum_reboot_timestamp_seconds{job="cluster",node="rebooting"}', values: 0+0x200}
+      - {series: 'up{job="kubelet",node="forger"}', values: 0+0x200}
+      - {series: 'castrum_node_rebooting{job="node",node="forger"}', values: 1+0x200}
+      - {series: 'castrum_os_update_failing{node="no-mirror"}', values: 1+0x200}
+      - {series: 'castrum_reboot_overdue{node="no-window"}', values: 1+0x200}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="KubeletDown",node="forger"}', value: 1}
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
+        eval_time: 190m
+        exp_samples:
+          - {labels: '{alertname="KubeletDown",node="forger"}', value: 1}
+          - {labels: '{alertname="NodeDown",node="rebooting"}', value: 1}
+          - {labels: '{alertname="OsUpdateFailing",node="no-mirror"}', value: 1}
+          - {labels: '{alertname="RebootPending",node="no-window"}', value: 1}
+          - {labels: '{alertname="RebootStuck",node="rebooting"}', value: 1}
