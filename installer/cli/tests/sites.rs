@@ -38,6 +38,23 @@ stack: { name: ",
 "
 );
 
+#[test]
+fn new_masters_join_in_the_run_that_switches_to_wireguard() {
+    let blueprint = |count: u32, backend: &str| {
+        format!(
+            "apiVersion: castrum/v1\nname: small\nsites: {{ here: {{ provider: sim }} }}\n\
+             groups: {{ servers: {{ role: master, schedulable: true, count: {count} }} }}\n\
+             stack: {{ settings: {{ pod-network: {{ backend: {backend} }} }} }}\n"
+        )
+    };
+    let cluster = TestDir::applied(&blueprint(1, "vxlan"));
+    cluster.write_blueprint(&blueprint(3, "wireguard"));
+
+    let printed = cluster.run(&["apply", "--yes"], 0);
+    assert!(printed.contains("move all traffic between nodes into WireGuard"), "{printed}");
+    cluster.run(&["plan"], 0);
+}
+
 struct TestDir(tempfile::TempDir);
 
 impl TestDir {

@@ -34,7 +34,7 @@ use crate::problems::{invalid_reference, refuse_problems};
 use crate::site_networks::{check_node_ranges, complete_node_ranges};
 use crate::values_files::merge_values_files;
 use crate::variables::{composed_document, refuse_omitted_variables};
-use crate::{add_ons, providers, software_validation, validation};
+use crate::{add_ons, pod_network, providers, software_validation, validation};
 
 /// The chart repositories that a blueprint declares, with their logins.
 #[derive(Clone, Copy)]
@@ -89,10 +89,15 @@ impl Context {
 
     /// Like [`Self::load`], but uses `bytes` as the content of the file at `path`.
     pub fn from_bytes(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Result<Self, Error> {
-        let mut context = Self::validated(path, bytes, inputs, None)?;
-        let project = Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
-        let project = project.with_state(context.blueprint.state.as_ref())?;
+        let open = |blueprint: &Blueprint| -> Result<Project, Error> {
+            let project = Project::for_blueprint(path).for_cluster(&blueprint.name)?;
+            Ok(project.with_state(blueprint.state.as_ref())?)
+        };
+
         // Commands that need the lock file or the state report its errors when they read it.
+        let read_record = |blueprint: &Blueprint| open(blueprint).ok()?.read_record().ok()?;
+        let mut context = Self::validated(path, bytes, inputs, None, &read_record)?;
+        let project = open(&context.blueprint)?;
         let pins = project.locked_pins().ok().flatten().or_else(|| Some(project.read_record().ok()??.pins));
         if let Some(pins) = pins {
             // Validation has seen only the lock file, which may be missing.
@@ -105,7 +110,7 @@ impl Context {
     /// Validates a blueprint, which may be a pipe, checks that its local lock file belongs to it, and renders the
     /// stack's templates for sample nodes. Needs no credentials.
     pub fn validate(path: &Path, inputs: &VariableInputs) -> Result<Self, Error> {
-        let context = Self::validated(path, &read_blueprint(path)?, inputs, None)?;
+        let context = Self::validated(path, &read_blueprint(path)?, inputs, None, &|_| None)?;
         if !is_stream(path) {
             Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         }
@@ -119,7 +124,7 @@ impl Context {
     /// Loads the blueprint of `checkout`, without its state backend and its bastions. It may name only files of `checkout`.
     pub fn in_checkout(checkout: &Checkout, inputs: &VariableInputs) -> Result<Self, Error> {
         let path = checkout.blueprint();
-        let mut context = Self::validated(&path, &read_blueprint(&path)?, inputs, Some(checkout))?;
+        let mut context = Self::validated(&path, &read_blueprint(&path)?, inputs, Some(checkout), &|_| None)?;
         let project = Project::for_blueprint(&path).for_cluster(&context.blueprint.name)?;
         if let Some(pins) = project.locked_pins()? {
             context.blueprint.default_os = pins.default_os;
@@ -127,12 +132,13 @@ impl Context {
         Ok(Self { project: Arc::new(project), bastions: Bastions::new().into(), ..context.observer() })
     }
 
-    /// Validates a blueprint without opening its remote state, so no credentials are needed.
+    /// Validates a blueprint. Only `read_record` may open its remote state, and so need credentials.
     fn validated(
         path: &Path,
         bytes: &[u8],
         inputs: &VariableInputs,
         checkout: Option<&Checkout>,
+        read_record: &dyn Fn(&Blueprint) -> Option<ClusterRecord>,
     ) -> Result<Self, Error> {
         // Relative paths in a piped blueprint start at the working directory.
         let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
@@ -154,13 +160,19 @@ impl Context {
         }
 
         let mut files = stack_files(&document, &blueprint, &project)?;
-        let stack = configured_stack(&files, &blueprint, &add_ons.by_name)
-            .with_class(ErrorClass::InvalidBlueprint)?;
+        let locked = project.locked_pins().ok().flatten();
+        let configure = |blueprint: &Blueprint| {
+            configured_stack(&files, blueprint, &add_ons.by_name).with_class(ErrorClass::InvalidBlueprint)
+        };
+        let mut stack = configure(&blueprint)?;
+        if pod_network::needs_wireguard(&blueprint, &stack, locked.as_ref(), || read_record(&blueprint)) {
+            pod_network::choose_wireguard(&mut blueprint);
+            stack = configure(&blueprint)?;
+        }
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
 
         let (mut problems, answers) = validation::check(&blueprint, &stack);
         let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut problems);
-        let locked = project.locked_pins().ok().flatten();
         let platform = PlatformSpec { blueprint: &blueprint, stack: &stack, files: &files };
         problems.extend(add_ons.check_kubernetes(&platform.expected_version(locked.as_ref())));
         complete_node_ranges(&mut blueprint, &answers);

@@ -77,7 +77,7 @@ fn endpoint(machine: &ExistingMachine) -> Option<Ipv4Addr> {
 }
 
 /// Also the range of carrier-grade NAT (RFC 6598), which mesh VPNs use too.
-fn is_private(address: Ipv4Addr) -> bool {
+pub(crate) fn is_private(address: Ipv4Addr) -> bool {
     address.is_private() || matches!(address.octets(), [100, 64..128, ..])
 }
 

@@ -211,7 +211,7 @@ fn groups_of<'a>(
     blueprint.groups.iter().filter(move |(_, group)| group.site == *site)
 }
 
-fn request_for(blueprint: &Blueprint, name: &SiteName, site: &Site) -> ValidationRequest {
+pub(crate) fn request_for(blueprint: &Blueprint, name: &SiteName, site: &Site) -> ValidationRequest {
     let hosts = groups_of(blueprint, name).flat_map(|(_, group)| &group.machines);
     ValidationRequest {
         settings: site.settings.clone(),

@@ -15,6 +15,7 @@ use std::time::Duration;
 use castrum_tests::print_uncaptured;
 use serde_json::json;
 
+use crate::kubernetes::assert_printed;
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup, teardown};
 use internet::{Internet, NEIGHBOUR, VIRTUAL_ADDRESS};
 
@@ -111,8 +112,15 @@ fn grow_to_three(world: &TestCluster, internet: &Internet) {
     world.set("stack.settings.ingress-keepalived.address", json!(VIRTUAL_ADDRESS));
     world.set("software.web.values.replicas", json!(3));
     assert_loses_no_row(internet, || {
-        world.run_ok(&["apply", "--yes"]);
+        let grown = world.run_ok(&["apply", "--yes"]);
+        assert_printed(&grown, &["move all traffic between nodes into WireGuard"]);
     });
+
+    // The blueprint names no backend, but the servers have public addresses.
+    let [first, _] = internet.addresses(1);
+    let route =
+        internet.hosts.exec_in_network(2, &format!("ip route show table all {first}")).expect("a listing");
+    assert!(route.contains("castrum-wg"), "{route}");
 
     world.await_field("ingress/web", "{.status.loadBalancer.ingress[*].ip}", VIRTUAL_ADDRESS);
     internet.set_records("shop.example.org", &[VIRTUAL_ADDRESS]);

@@ -35,6 +35,7 @@ pub fn fill_caches(world: &TestCluster) {
     world.set("groups.servers.schedulable", json!(true));
     world.set("groups.servers.ingress", json!(true));
     world.set("stack.settings.keepalived.address", json!(super::VIRTUAL_ADDRESS));
+    world.set("stack.settings.pod-network.backend", json!("wireguard"));
     world.set("software.db.chart", json!("castrum/postgresql"));
     world.fill_caches();
 

@@ -28,7 +28,9 @@ impl Validator<'_> {
             error(&["proxy".into()], "`noProxy` has no effect without a proxy", hint);
         }
 
-        if host.dns.as_ref().is_some_and(|dns| !(1..=MAX_DNS_SERVERS).contains(&dns.servers.len())) {
+        if let Some(dns) = &host.dns
+            && (dns.servers.len() > MAX_DNS_SERVERS || (dns.servers.is_empty() && dns.search.is_empty()))
+        {
             let message = format!("`dns` needs 1 to {MAX_DNS_SERVERS} servers");
             error(&["dns".into()], &message, "list their addresses under `servers`");
         }

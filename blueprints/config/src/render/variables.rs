@@ -47,7 +47,12 @@ pub(super) fn constants(
     json!({
         "alerts": stack.alerts,
         "backup": stack.backup_settings(),
-        "cluster": { "id": inputs.cluster, "name": inputs.name, "defaultsVersion": inputs.defaults_version },
+        "cluster": {
+            "id": inputs.cluster,
+            "name": inputs.name,
+            "defaultsVersion": inputs.defaults_version,
+            "privateProviders": private_providers(blueprint),
+        },
         "component": name,
         "components": components,
         "groups": read.contains("groups").then(|| groups(blueprint, stack)),
@@ -62,6 +67,13 @@ pub(super) fn constants(
         "pki": PKI_DIR,
         "libraryDir": format!("usr/{}", architecture.library_dir()),
     })
+}
+
+/// The providers of the sites that have no public addresses.
+fn private_providers(blueprint: &Blueprint) -> BTreeSet<&str> {
+    let private =
+        blueprint.sites.values().filter(|site| site.settings.get("private") == Some(&Value::Bool(true)));
+    private.map(|site| site.provider.as_str()).collect()
 }
 
 fn groups(blueprint: &Blueprint, stack: &Stack) -> Value {

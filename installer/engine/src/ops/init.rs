@@ -102,7 +102,10 @@ fn compose(
     let private = private_addresses(&hosts).unwrap_or_default();
     let needs_wireguard = stack.kubernetes && hosts.len() > 1 && private.is_empty();
     for (host, address) in hosts.iter_mut().zip(private) {
-        host.machine.private_address = Some(IpAddr::V4(address)).filter(|ip| host.own_address != Some(*ip));
+        // A name alone would not show that the nodes need no WireGuard.
+        let address = IpAddr::V4(address);
+        let is_evident = host.own_address == Some(address) && host.machine.address.parse() == Ok(address);
+        host.machine.private_address = (!is_evident).then_some(address);
     }
 
     let mut site = "provider: ssh".to_owned();

@@ -157,15 +157,15 @@ static DNS: Record = Record {
         Field {
             key: "servers",
             shape: Shape::List(&Shape::Text(StringFormat::Address)),
-            presence: Presence::Required,
-            description: "The addresses of 1 to 3 DNS servers.",
+            presence: Presence::Default("[]"),
+            description: "The addresses of 1 to 3 DNS servers. Without them, the node keeps its own.",
             example: "[10.0.0.2]",
         },
         Field {
             key: "search",
             shape: Shape::List(&Shape::Text(StringFormat::Host)),
             presence: Presence::Default("[]"),
-            description: "The search domains.",
+            description: "The search domains of pods, and with `servers` also of the node.",
             example: "[example.org]",
         },
     ],

@@ -152,6 +152,15 @@ fn new_resolvers_restart_the_components_that_pass_them_to_workloads() {
 }
 
 #[test]
+fn pods_get_only_the_search_domains_of_the_blueprint() {
+    let script = |host: &str| {
+        render(&blueprint(host, "").unwrap(), "agents", "kubelet").config["resolvers.sh"].clone()
+    };
+    assert!(!script("").contains("echo search"));
+    assert!(script("dns: { search: [a.example, b.example] }").contains("echo search a.example b.example\n"));
+}
+
+#[test]
 fn stack_without_restart_rules_restarts_its_units_for_dns_and_mtu() {
     let blueprint = blueprint("dns: { servers: [10.0.0.2] }, mtu: 9000", "").unwrap();
     let triggers = |files: &crate::stack::StackFiles| {

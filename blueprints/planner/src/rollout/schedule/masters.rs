@@ -14,6 +14,7 @@ use crate::cluster::nodes::{
 use crate::desired::Desired;
 use crate::observed::Observed;
 use crate::plan::{UpgradeGate, WaitReason};
+use crate::record::network::is_wireguard_active;
 
 pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, members_change: bool, holds: &mut Holds<'a>) {
     let mut masters = MasterScheduler::new(context, members_change);
@@ -149,6 +150,11 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
             // This wait never keeps the run going: the membership pass adds one that does, if it can.
             return Err(ScheduleHold::new(WaitReason::LeavingMember { node: leaving.clone() }, false));
         }
+        // New masters join only after the switch to WireGuard, which in turn waits for this update.
+        if desired.renderer.has_wireguard() && !is_wireguard_active(&desired.state) {
+            return Ok(());
+        }
+
         let joining =
             context.masters().filter(|(name, state)| !members::is_listed_to_peers(desired, name, state.node));
         context.wait_for(joining, |nodes| WaitReason::JoiningMembers { nodes }).map_err(|hold| {

@@ -111,6 +111,7 @@ config:
   kubelet.yaml: control-plane/kubelet/kubelet.yaml.hbs
   overrides.yaml: control-plane/kubelet/overrides.yaml.hbs
   prepare.sh: control-plane/kubelet/prepare.sh.hbs
+  resolvers.sh: control-plane/kubelet/resolvers.sh.hbs
 liveConfig:
   # Read only when the node registers. `node-metadata` applies later changes.
   registration.env: control-plane/kubelet/registration.env.hbs
@@ -132,6 +133,12 @@ checks:
     restartAfter: 120
     assert:
       http: {url: "https://{{node.address}}:10250/healthz", tls: {ca: "{{secrets}}/api-ca.crt"}, status: 401}
+  - name: resolvers
+    description: New pods get the node's current resolvers.
+    every: 30
+    # The script renews the kubelet's copy, so a change needs no restart.
+    assert:
+      exec: [sh, -eu, "{{config}}/resolvers.sh"]
   - name: registered
     description: The kubelet has registered with the API server.
     # Not the Lease, which the kubelet may create 10 s after the Node.

@@ -22,6 +22,8 @@ settings:
             description: With `any`, pods may also run on masters and public agents that are not `schedulable`, and use the system priority classes.
           metadata: {type: boolean, description: Whether pods may reach the cloud's metadata service.}
           externalIPs: {type: boolean, description: "Whether Services may have `externalIPs`."}
+          publicLoadBalancers: {type: boolean, description: Whether Services may get public load balancers in a `private` site.}
+          allImages: {type: boolean, description: Whether pods may run the images of other namespaces.}
           sharedHosts: {type: boolean, description: Whether Ingresses and HTTPRoutes may use the hosts of other namespaces.}
 credentials:
   trust: [api]

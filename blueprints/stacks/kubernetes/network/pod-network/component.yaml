@@ -20,7 +20,7 @@ requirements:
       hint: move the files out of `/etc/cni/net.d`, or set `stack.settings.pod-network.backend` to `none` to keep that network
 settings:
   backend:
-    description: "`vxlan`; `wireguard`, which encrypts all traffic between nodes; or `none` to install a network provider such as Cilium or Calico yourself."
+    description: "`vxlan`; `wireguard`, which encrypts all traffic between nodes; or `none` to install a network provider such as Cilium or Calico yourself. If you name none, hosts that connect over public addresses get `wireguard`."
     schema: {enum: [vxlan, wireguard, none]}
     default: vxlan
   podCidr:
