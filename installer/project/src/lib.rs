@@ -15,6 +15,7 @@ mod host_files;
 mod installation;
 pub mod pin;
 pub mod platform;
+pub mod pod_network;
 pub mod problems;
 pub mod providers;
 mod release_conflicts;

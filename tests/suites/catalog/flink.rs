@@ -2,8 +2,9 @@
 
 use serde_json::json;
 
-use super::install;
-use crate::world::TestCluster;
+use super::{install, shell};
+use crate::kubernetes::workloads::SYSTEM_IMAGE;
+use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 /// Counts 1,000 events, one for each second, in windows of 400 seconds.
 const JOB: &str = "
@@ -18,7 +19,25 @@ GROUP BY window_start, window_end;
 
 pub(super) fn flink(world: &TestCluster) {
     let values = json!({ "taskManager": { "jvmOptions": ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"] } });
-    install(world, json!({ "flink": { "chart": "castrum/flink", "timeout": "10m", "values": values } }));
+    let app = json!({ "image": SYSTEM_IMAGE, "port": 0 });
+    install(
+        world,
+        json!({
+            "flink": { "chart": "castrum/flink", "timeout": "10m", "values": values },
+            "client": { "chart": "castrum/app", "needs": ["flink"], "values": app },
+            "neighbour": { "chart": "castrum/app", "values": app },
+        }),
+    );
+
+    let overview = |name: &str| {
+        shell(
+            world,
+            &format!("deployment/{name}"),
+            "busybox timeout 4 busybox wget -qO- http://flink:8081/overview",
+        )
+    };
+    poll_until(SETTLE_TIMEOUT, "Flink to admit its client", || overview("client"));
+    overview("neighbour").expect_err("another pod of the namespace is not admitted");
 
     let submit = r#"echo "$0" | /config/flink sql"#;
     let table = world.kubectl(&["exec", "deployment/flink-jobmanager", "--", "sh", "-c", submit, JOB]);

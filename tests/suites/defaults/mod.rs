@@ -2,6 +2,7 @@
 //! what it has added.
 
 mod alerts;
+mod exposure;
 
 use serde_json::json;
 
@@ -14,7 +15,11 @@ fn defaults_are_right_and_safe() {
     world.set("groups.masters.schedulable", json!(true));
     world.set("groups.masters.ingress", json!(true));
 
-    let scenarios =
-        [&[setup("apply", &apply)][..], alerts::SCENARIOS, &[teardown("destroy", &TestCluster::destroy_ok)]];
+    let scenarios = [
+        &[setup("apply", &apply)][..],
+        alerts::SCENARIOS,
+        exposure::SCENARIOS,
+        &[teardown("destroy", &TestCluster::destroy_ok)],
+    ];
     run_scenarios("defaults", &world, &scenarios.concat());
 }

@@ -14,6 +14,7 @@ use castrum_planner::wireguard;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_project::platform::PlatformSpec;
+use castrum_project::pod_network::refuse_clear_join;
 use castrum_project::stack_secrets::pin_secrets;
 use castrum_project::version_notes::ClusterAge;
 use castrum_reconcile::Engine;
@@ -370,6 +371,9 @@ async fn observe(
     refuse_renamed(&context.blueprint, record)?;
     refuse_overlaps(context.platform(), &context.document, &preview)?;
     refuse_fixed_settings(&context.blueprint, record, &preview)?;
+    if let Some(record) = record {
+        refuse_clear_join(&context.blueprint, record, &preview.desired, &preview.observed)?;
+    }
     preview.masters(record)?;
     Ok(preview)
 }
