@@ -3,6 +3,7 @@
 
 mod alerts;
 mod exposure;
+mod text;
 
 use serde_json::json;
 
@@ -19,6 +20,7 @@ fn defaults_are_right_and_safe() {
         &[setup("apply", &apply)][..],
         alerts::SCENARIOS,
         exposure::SCENARIOS,
+        text::SCENARIOS,
         &[teardown("destroy", &TestCluster::destroy_ok)],
     ];
     run_scenarios("defaults", &world, &scenarios.concat());

@@ -47,6 +47,7 @@ mod scale_out;
 mod shellcheck;
 mod small_groups;
 mod suite_runner;
+mod typed_text;
 mod unattended;
 mod upgrade_order;
 mod waits;
