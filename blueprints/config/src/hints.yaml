@@ -185,7 +185,7 @@
   hint: "with `castrum/app`, write a map: `values: { env: { NAME: VALUE } }`"
 - in: [a release, castrum/app]
   terms: env_file envFrom
-  hint: "with `castrum/app`, write variables in `values.env`, or name Secrets in `values.envFromSecrets`"
+  hint: "with `castrum/app`, write variables in `values.env`, or name Secrets in `values.envFromSecrets`; Kustomize's `secretGenerator` makes one from a `.env` file"
 - in: [a release, castrum/app]
   terms: volume volumes volumeMounts persistence
   hint: "with `castrum/app`, write `values: { volume: { mountPath: /data, size: 10Gi } }`; configuration files belong in `values.files`"
