@@ -23,7 +23,7 @@ use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_project::platform::PlatformSpec;
 use castrum_project::problems::refuse_problems;
-use castrum_project::{software_validation, values_files};
+use castrum_project::{software_validation, text_values, values_files};
 use castrum_provider::{SecretReader, SecretRef};
 use castrum_reconcile::Sites;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
@@ -124,6 +124,7 @@ impl Software {
     ) -> Result<BTreeMap<ReleaseName, Deployment>, Error> {
         let deployment = |(name, chart): (&ReleaseName, &Arc<Chart>)| {
             let mut release = context.blueprint.software[name].clone();
+            release.values = text_values::of_release(&release, chart);
             if let Some(site) = &release.site {
                 let version = context.platform().stack_version(&context.record_or_new()?.pins)?;
                 let add_on = context.add_ons.get(&chart.metadata.name);
