@@ -12,7 +12,6 @@ use castrum_tests::print_uncaptured;
 use serde_json::{Value, json};
 
 use super::harness::{ADMIN_ADDRESS, BootedCloud, NON_ADMIN_ADDRESS};
-use crate::e2e::os_update::OFFER_UPDATE;
 use crate::kubernetes::workloads::{self, SYSTEM_IMAGE};
 use crate::kubernetes::{apply, await_ready_nodes, printed};
 use crate::outages::database::{start_writer, stop_writer};
@@ -307,25 +306,22 @@ fn masters_reboot_themselves(cloud: &BootedCloud) {
     let boot_id = |node| cloud.exec(node, "cat /proc/sys/kernel/random/boot_id").ok();
     let before = MASTERS.map(boot_id);
     for master in MASTERS {
-        cloud.exec(master, &OFFER_UPDATE.replace("grep -q agents", "true")).expect("an update");
+        cloud.exec(master, "touch /run/reboot-required").expect("a pending reboot");
     }
-    cloud.exec("agents-1", &format!("{OFFER_UPDATE}\ndpkg --purge probe")).expect("a repository");
     let database = || world.kubectl_line("get pod db-0 --output=jsonpath={.metadata.uid}");
     let undrained = database();
 
-    world.set("watch.osUpdates.schedule", json!("* * * * *"));
+    world.set("maintenance.schedule", json!("* * * * *"));
     apply(world);
     await_watch(cloud, "three reboots", || {
         MASTERS.map(boot_id).iter().zip(&before).all(|(now, before)| now.is_some() && now != before)
     });
-    await_action(cloud, "updated the OS of masters-3");
-    for master in MASTERS {
-        assert_eq!(cloud.exec(master, "dpkg-query --show probe").as_deref(), Ok("probe\t2\n"));
-    }
+    world.run_ok(&["wait-for", "healthy"]);
 
-    await_watch(cloud, "the agent's turn", || {
-        cloud.exec("agents-1", "ls /var/lib/apt/lists/*repository*").is_ok()
-    });
+    for master in MASTERS {
+        let log = cloud.exec(master, "journalctl --unit=castrum-watch").expect("the journal");
+        assert!(!log.contains("rebooted masters-"), "`watch` took a reboot for a failure:\n{log}");
+    }
     world.assert_converged();
     assert_eq!(database(), undrained);
 }

@@ -3,6 +3,7 @@
 
 mod alerts;
 mod exposure;
+mod os_updates;
 mod text;
 
 use serde_json::json;
