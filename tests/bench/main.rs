@@ -9,6 +9,7 @@ mod controllers;
 mod fleet;
 mod footprint;
 mod imaging;
+mod inputs;
 mod local_cluster;
 mod metrics;
 mod policies;
@@ -44,6 +45,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("scale", report_scale),
     ("simulation", report_simulation),
     ("footprint", report_footprint),
+    ("inputs", report_inputs),
     ("imaging", report_imaging),
     ("kubernetes", report_kubernetes),
     ("kubeadm", report_kubeadm),
@@ -113,6 +115,20 @@ fn report_footprint(table: &mut Table) -> Result<(), Error> {
         "ms",
         30.0,
     );
+    Ok(())
+}
+
+fn report_inputs(table: &mut Table) -> Result<(), Error> {
+    let castrum = binary_path("castrum");
+    for input in &inputs::INPUTS {
+        let usual = input.cost(&castrum, input.usual_bytes)?;
+        let label = format!("validate, {} of {} MB", input.name, input.usual_bytes / 1_000_000);
+        table.print_usage(&label, &usual, f64::INFINITY, f64::INFINITY);
+
+        let tenfold = input.cost(&castrum, 10 * input.usual_bytes)?;
+        table.print_usage("  ten times that size", &tenfold, 12.0 * usual.cpu, 12.0 * usual.megabytes);
+        table.print_usage("  refusal of an oversized one", &input.cost_of_refusal(&castrum)?, 2.0, 300.0);
+    }
     Ok(())
 }
 

@@ -35,6 +35,11 @@ pub struct Usage {
 ///
 /// An unsuccessful exit is an error that includes the process's stderr.
 pub fn measure(command: &mut Command, limits: Limits) -> Outcome<Usage> {
+    measure_exit(command, limits, 0)
+}
+
+/// Like [`measure`], for a command that must end with `exit_code`.
+pub fn measure_exit(command: &mut Command, limits: Limits, exit_code: i32) -> Outcome<Usage> {
     // A file, because a full pipe would block the process.
     let mut stderr = tempfile::tempfile()?;
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr.try_clone()?);
@@ -62,7 +67,7 @@ pub fn measure(command: &mut Command, limits: Limits) -> Outcome<Usage> {
     };
     stderr.rewind()?;
     let stderr = io::read_to_string(stderr)?;
-    if !status.success() && exceeded.is_none() {
+    if status.code() != Some(exit_code) && exceeded.is_none() {
         return Err(format!("{command:?} ended with {status}:\n{stderr}").into());
     }
     Ok(Usage { cpu: children_cpu()? - cpu_before, megabytes, exceeded, stderr })

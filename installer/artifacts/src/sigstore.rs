@@ -44,7 +44,9 @@ pub(crate) fn authorities(extra: Option<&Path>) -> Result<Vec<DerCertificate>> {
     let mut authorities = root.fulcio_certs();
 
     if let Some(path) = extra {
-        let pem = std::fs::read_to_string(path).map_err(ArtifactError::file("read", path))?;
+        let pem = castrum_input::limits::CONFIGURATION
+            .read_text(path)
+            .map_err(ArtifactError::file("read", path))?;
         authorities.push(DerCertificate::from_pem(&pem).map_err(|_| ArtifactError::UnexpectedContent {
             name: path.display().to_string(),
             expected: "a certificate in PEM format".to_owned(),

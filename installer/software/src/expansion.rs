@@ -51,7 +51,13 @@ pub(crate) fn check_chart(files: &Files) -> io::Result<()> {
 pub(crate) fn measure_documents(content: &[u8], budget: &mut YamlBudget) -> io::Result<()> {
     MANIFESTS.check(content.len() as u64)?;
     let Ok(text) = MANIFESTS.decode(content) else { return Ok(()) };
-    documents(&text).try_for_each(|document| budget.add_unchecked(document))
+    match budget.add(&text) {
+        // A syntax error ends the count, but a more lenient parser would go on to the next document.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            documents(&text).skip(1).try_for_each(|document| budget.add_unchecked(document))
+        }
+        result => result,
+    }
 }
 
 /// About 100 kB that expand to 100 MB.

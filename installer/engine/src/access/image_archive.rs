@@ -273,3 +273,28 @@ fn normalize(path: &Path) -> PathBuf {
     }
     normal
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn oversized_archive_and_endless_name_are_refused_unread() {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(tar::EntryType::GNULongName);
+        header.set_size(4 << 30);
+        header.set_cksum();
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(header.as_bytes()).unwrap();
+
+        for (size, expected) in [
+            (5 << 30, "its list of files is larger than the limit of 16 MiB"),
+            (IMAGE.bytes + 1, "it is larger than the limit of 128 GiB"),
+        ] {
+            file.as_file().set_len(size).unwrap();
+            assert_eq!(read_parts(file.path()).err().unwrap().to_string(), expected);
+        }
+    }
+}

@@ -153,9 +153,7 @@ impl Project {
         remote: &RemoteState,
     ) -> Result<Option<ClusterRecord>, ProjectError> {
         let Some(bytes) = remote.pinned(StateFile::State)? else { return Ok(None) };
-        let text =
-            STATE.decode(&bytes).map_err(|source| ProjectError::Read { path: self.state_path(), source })?;
-        self.parse_state(&text, self.state_path()).map(Some)
+        self.parse_state(&String::from_utf8_lossy(&bytes), self.state_path()).map(Some)
     }
 
     fn parse_state(&self, text: &str, path: PathBuf) -> Result<ClusterRecord, ProjectError> {

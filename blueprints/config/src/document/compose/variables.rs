@@ -176,11 +176,10 @@ fn read_inputs(
     values
 }
 
-/// Whether a YAML file has more than blank lines and comments.
+/// Whether a YAML file has more than blank lines and comments, or an error to report.
 fn has_content(bytes: &[u8]) -> bool {
-    bytes
-        .split(|byte| *byte == b'\n')
-        .any(|line| line.trim_ascii().first().is_some_and(|first| *first != b'#'))
+    let Ok(text) = castrum_input::limits::BLUEPRINT.decode(bytes) else { return true };
+    text.lines().map(str::trim).any(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
 /// Reads a value from an argument or the environment: as text if the variable's default is text, and otherwise as YAML.
