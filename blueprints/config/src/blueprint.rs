@@ -71,6 +71,11 @@ pub struct Blueprint {
 }
 
 impl Blueprint {
+    /// Whether the cluster is installed from offline bundles.
+    pub fn is_offline(&self) -> bool {
+        !self.bundle.signers.is_empty()
+    }
+
     /// The window for unattended reboots and updates.
     pub fn maintenance_window(&self) -> Option<&MaintenanceWindow> {
         self.maintenance.as_ref().or(self.watch.os_updates.as_ref())

@@ -183,7 +183,7 @@ impl Desired {
         &self.components_by_kind[&kind]
     }
 
-    /// The components that some declared node runs. The masters would delete the bundles of the others after an hour.
+    /// The components that some declared node runs. The masters would delete the bundles of the others after some hours.
     pub fn used_components(&self) -> BTreeSet<&ComponentName> {
         if self.nodes.values().any(|node| node.role != node.next_role) {
             return self.renderer.names().collect();

@@ -92,6 +92,17 @@ impl Mirror {
         ArchiveUrls::find(self.url.as_deref()).await.is_some()
     }
 
+    /// The URL of the security updates for `release`, where `None` is the default suite. `None` if no mirror is known.
+    pub async fn security_list_url(
+        &self,
+        release: Option<&str>,
+        architecture: Architecture,
+    ) -> Option<String> {
+        let archive = self.archive(true).await.ok()?;
+        let release = release.unwrap_or(SUITE);
+        Some(format!("{archive}/dists/{release}-security/main/binary-{architecture}/Packages.xz"))
+    }
+
     /// Whether the shipped pins have all Debian packages that `spec` needs.
     pub fn pins_cover(&self, spec: &ArtifactSpec) -> bool {
         let mut releases = by_release([((), spec)]).into_iter();

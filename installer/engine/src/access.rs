@@ -18,6 +18,7 @@ pub(crate) mod kubernetes;
 pub(crate) mod master_command;
 pub(crate) mod moved_hosts;
 pub(crate) mod node;
+pub(crate) mod patch_sources;
 pub(crate) mod preview;
 pub(crate) mod push_port;
 pub(crate) mod refusals;

@@ -20,6 +20,16 @@ use crate::patches::PatchSearch;
 /// The result of an action, or its error. `None` until `decide` has asked for the action.
 pub type Answer<T> = Option<Result<T, String>>;
 
+/// The reboots that the nodes need for their security updates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reboots {
+    #[default]
+    None,
+    Pending,
+    /// A node has its turn.
+    InProgress,
+}
+
 /// Everything that one pass knows.
 #[derive(Default)]
 pub struct Facts {
@@ -34,8 +44,7 @@ pub struct Facts {
     pub lacks_charts: bool,
     /// When patch releases may be installed. `None` if the cluster gets none now.
     pub patch_window: Option<MaintenanceWindow>,
-    /// Whether a node will reboot in that window.
-    pub awaits_reboot: bool,
+    pub reboots: Reboots,
     /// The state when the cluster was observed, with the timers and the budget.
     pub state: ClusterState,
     /// The memory when the pass began.

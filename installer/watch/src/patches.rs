@@ -9,7 +9,7 @@ use castrum_planner::software::SoftwarePlan;
 
 use crate::action::Action;
 use crate::alert::{Alert, WatchAlert};
-use crate::facts::Facts;
+use crate::facts::{Facts, Reboots};
 
 /// The pause before a window's next search, and before another attempt at a patch that could not begin.
 const RETRY_MILLIS: u64 = 3_600_000;
@@ -39,14 +39,19 @@ pub(crate) enum NextPatch {
     Done(Box<PatchLog>),
 }
 
-/// The next step for a cluster that needs no repair. Nodes reboot in the same window, and a reboot during a rollout would look
-/// like a bad version, so the reboots come first.
+/// The next step for a cluster that needs no repair.
 pub(crate) fn next_patch(facts: &Facts, now: Timestamp) -> NextPatch {
-    let window = facts.patch_window.as_ref().and_then(|window| window.opened_at(now));
-    let (Some(window), Some(health)) = (window, &facts.health) else { return NextPatch::NotNow };
+    let Some(window) = &facts.patch_window else { return NextPatch::NotNow };
+    let Some(opened_at) = window.opened_at(now) else { return NextPatch::NotNow };
+    let Some(health) = &facts.health else { return NextPatch::NotNow };
+
+    // A reboot during a patch could look like a bad version. But one that never gets its turn must not hold up all patches.
+    let is_first_half = now.since(opened_at) < u64::from(window.duration_seconds) * 500;
+    let awaits_reboot =
+        facts.reboots == Reboots::InProgress || (facts.reboots == Reboots::Pending && is_first_half);
     let is_healthy = health.api_error.is_none() && health.nodes.values().all(NodeHealth::is_healthy);
     let is_recent = |at: Timestamp| now.since(at) < RETRY_MILLIS;
-    if !is_healthy || facts.awaits_reboot || facts.memory.searched_patches_at.is_some_and(is_recent) {
+    if !is_healthy || awaits_reboot || facts.memory.searched_patches_at.is_some_and(is_recent) {
         return NextPatch::NotNow;
     }
 
@@ -71,7 +76,7 @@ pub(crate) fn next_patch(facts: &Facts, now: Timestamp) -> NextPatch {
             patch: patch.clone(),
             releases: releases.clone(),
             already_unhealthy: unhealthy.map(|(name, _)| name.clone()).collect(),
-            window,
+            window: opened_at,
             is_rolling_back: false,
         };
         return NextPatch::Take(Action::BeginPatch { run: Box::new(run), pins: Box::new(pins.clone()) });

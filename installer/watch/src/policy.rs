@@ -12,7 +12,7 @@ use castrum_state::text::utc;
 
 use crate::action::Repair;
 use crate::alert::{Alert, WatchAlert, waiting};
-use crate::facts::Facts;
+use crate::facts::{Facts, Reboots};
 use crate::node::{Readiness, WatchedNode, budget_message};
 
 /// Whether the machine has the clouds' setting `spot`, from its group or else from its site.
@@ -62,7 +62,8 @@ pub fn refusal(
     {
         return Some(format!("{replaced} is reachable again and was not replaced"));
     }
-    if *repair == Repair::BeginPatch && (facts.awaits_reboot || facts.nodes.iter().any(|node| node.is_down)) {
+    let is_disturbed = facts.reboots == Reboots::InProgress || facts.nodes.iter().any(|node| node.is_down);
+    if *repair == Repair::BeginPatch && is_disturbed {
         return Some("a node has gone down, or is about to reboot".to_owned());
     }
     hold(facts, policy).or_else(|| software_hold(software)).map(|(_, message)| message)

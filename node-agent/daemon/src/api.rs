@@ -48,8 +48,8 @@ pub use manifest_watch::follow;
 pub use revocations::follow_revocations;
 pub use server::serve;
 
-/// Garbage collection spares younger blobs, which often belong to a manifest that has not arrived yet.
-const GC_MIN_AGE: Duration = Duration::from_hours(1);
+/// Garbage collection spares the blobs that were used more recently. It runs hourly, and a failed patch needs the earlier bundles.
+const GC_MIN_AGE: Duration = Duration::from_hours(4);
 
 /// Why the API cannot be served.
 #[derive(Debug, thiserror::Error)]
@@ -235,7 +235,7 @@ impl Context {
         *lock(&self.preflight) = requirements.map(|preflight| (preflight, is_fresh));
     }
 
-    /// Removes blobs older than an hour, except those in `keep`, the downloadable agent binaries and, on a
+    /// Removes blobs that have been unused for hours, except those in `keep`, the downloadable agent binaries and, on a
     /// master, the blobs of relayed manifests.
     pub fn collect_garbage(&self, keep: &BTreeSet<Digest>) -> Result<(), ArtifactStoreError> {
         let mut keep = keep.clone();

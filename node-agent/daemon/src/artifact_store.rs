@@ -13,7 +13,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, NameError};
@@ -164,16 +164,19 @@ impl ArtifactStore {
         result
     }
 
-    /// Removes every blob that is not in `keep` and is older than `older_than`. A new blob often belongs to a
-    /// manifest that has not arrived yet.
+    /// Removes every blob that has been neither written nor in `keep` for `older_than`. A new blob often belongs to a
+    /// manifest that has not arrived yet, and a rollback needs one that has just been replaced.
     pub fn collect_garbage(
         &self,
         keep: &BTreeSet<Digest>,
         older_than: Duration,
     ) -> Result<(), ArtifactStoreError> {
-        for digest in self.digests().difference(keep) {
+        for digest in &self.digests() {
             let path = self.path(digest);
-            if age(&path).is_some_and(|age| age >= older_than) {
+            if keep.contains(digest) {
+                // A full disk must not prevent the removals.
+                let _ = fs::File::open(&path).and_then(|file| file.set_modified(SystemTime::now()));
+            } else if age(&path).is_some_and(|age| age >= older_than) {
                 remove(&path)?;
             }
         }

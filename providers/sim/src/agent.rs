@@ -381,8 +381,10 @@ impl NodeContext<'_> {
         let (Some(component), Some(checks)) = (component, self.node.run.checks.get_mut(name)) else { return };
 
         let behavior = self.settings.behavior(name);
-        let is_configured =
-            |text: &String| component.config.values().chain(&component.unit).any(|file| file.contains(text));
+        let is_configured = |text: &String| {
+            let is_bundle = component.bundle.as_ref().is_some_and(|bundle| bundle.digest.as_str() == text);
+            is_bundle || component.config.values().chain(&component.unit).any(|file| file.contains(text))
+        };
         let mut broken =
             behavior.broken_on.contains(self.name) || behavior.breaks_with.iter().any(is_configured);
         let alarmed = behavior.alarmed_on.contains(self.name);

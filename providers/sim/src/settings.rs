@@ -234,7 +234,7 @@ pub struct ComponentBehavior {
     /// Nodes on which the component's upgrade gates (checks that only block upgrades) never pass.
     #[schemars(inner(pattern(NAME)))]
     pub alarmed_on: BTreeSet<NodeName>,
-    /// Strings that make the component unhealthy if one of its config files or its systemd unit contains them.
+    /// Strings that make the component unhealthy if one is in its config files or its systemd unit, or is its bundle's digest.
     pub breaks_with: BTreeSet<String>,
     /// Whether the component fails on every master unless it works on a majority. Drains and hooks then fail too.
     pub needs_majority: bool,

@@ -75,7 +75,9 @@ impl Stack {
             // A needless restart does less harm than a process that keeps a stale setting.
             let has_unknown_inputs = !self.declares_restarts && component.restart_on.is_none();
             let reads_resolvers = restart_on.dns || is_runtime || has_unknown_inputs;
+            let looks_for_patches = matches!(name.as_str(), "cluster-exporter" | crate::watch::COMPONENT);
             let connects_outside = is_runtime
+                || looks_for_patches
                 || self.uses_backup_bucket(&name)
                 || self.uses_alert_targets(&name)
                 || self.uses_acme_server(&name);

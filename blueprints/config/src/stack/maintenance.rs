@@ -23,8 +23,8 @@ impl Maintenance {
         let window = blueprint.maintenance_window().cloned();
         let drain_seconds = if window.is_some() { blueprint.limits.drain_seconds } else { 0 };
 
-        let is_offline = !blueprint.bundle.signers.is_empty();
-        let exempt = blueprint.sites.iter().filter(|(_, site)| is_offline || site.provider == "local");
+        let exempt =
+            blueprint.sites.iter().filter(|(_, site)| blueprint.is_offline() || site.provider == "local");
         Self { window, drain_seconds, exempt_sites: exempt.map(|(name, _)| name.clone()).collect() }
     }
 }

@@ -48,6 +48,7 @@ use crate::access::crash_loops::CrashLoopWatch;
 use crate::access::diagnose::diagnose_nodes;
 use crate::access::environment::pin_artifacts;
 use crate::access::health::{await_health, observe_api, repeat_probes};
+use crate::access::patch_sources::publish_patch_sources;
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
 use crate::access::volumes::{can_move_volumes, ready_timeout};
@@ -107,6 +108,8 @@ impl<'a> ApprovedPlan<'a> {
         }
 
         let Plan { intent, preview, software, report, .. } = plan;
+        let inputs = |desired: &Desired| desired.state.last_apply().map(|last| last.inputs);
+        let has_new_inputs = inputs(&desired) != inputs(&preview.desired);
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
         drop(preview);
         let deletions = engine.ask_before_deletions();
@@ -135,6 +138,16 @@ impl<'a> ApprovedPlan<'a> {
             never = guard_deletions(context, &desired, &report, deletions, &deleted) => match never {},
             never = evacuator.serve(evacuations) => match never {},
         };
+
+        if let Ok(ApplyResult { run, record, .. }) = &result
+            && matches!(run.failure, None | Some(ErrorClass::Software))
+            && (has_new_inputs || report.has_differences())
+            && let Err(error) = publish_patch_sources(context, &desired, &record.pins).await
+        {
+            operation
+                .frontend
+                .warn("the alert about patch releases may be wrong until the next change", &error);
+        }
 
         // A failed run may have changed the keyring too. But a forced exit must not wait, and a stale copy must not be stored.
         let aborted = result.as_ref().err().map(|error| error.class);

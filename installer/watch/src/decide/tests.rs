@@ -8,6 +8,7 @@ use castrum_planner::record::{
 };
 
 use super::*;
+use crate::facts::Reboots;
 use crate::node::tests::cluster;
 use crate::patches::{FoundPatch, PatchSearch};
 
@@ -220,6 +221,12 @@ fn patch_begins_only_in_the_window_of_a_healthy_cluster_but_is_finished_at_any_t
         close_window(facts);
         edit_patch_log(facts, |log| log.run = Some(patch_run(0)));
     };
+    let reboot_without_a_turn = |facts: &mut Facts| {
+        facts.reboots = Reboots::Pending;
+        facts.patches = None;
+        facts.patch_window =
+            Some(MaintenanceWindow { schedule: "0 0 * * *".to_owned(), duration_seconds: 7200 });
+    };
     let without_api = |facts: &mut Facts| facts.health.as_mut().unwrap().api_error = Some(String::new());
     check(
         with_patches,
@@ -228,7 +235,9 @@ fn patch_begins_only_in_the_window_of_a_healthy_cluster_but_is_finished_at_any_t
             (|_| {}, Some(begin_patch(0)), &[]),
             (|facts| facts.patch_window = None, None, &[]),
             (close_window, None, &[]),
-            (|facts| facts.awaits_reboot = true, None, &[]),
+            (|facts| facts.reboots = Reboots::Pending, None, &[]),
+            (|facts| facts.reboots = Reboots::InProgress, None, &[]),
+            (reboot_without_a_turn, Some(Action::ObservePatches), &[]),
             (|facts| facts.nodes = cluster(2, &[3]), None, &["node-down"]),
             (without_api, None, &[]),
             (|facts| facts.obstacle = Some(waiting("it failed")), None, &["waiting"]),

@@ -106,3 +106,15 @@ fn unreferenced_blobs_are_collected_once_old() {
     store.collect_garbage(&keep, Duration::ZERO).unwrap();
     assert_eq!(store.digests(), keep);
 }
+
+#[test]
+fn blob_ages_only_after_its_last_use() {
+    let (_root, store) = temp_store();
+    let digest = Digest::of(b"replaced");
+    let path = store.put(&digest, &mut b"replaced".as_slice()).unwrap();
+    fs::File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+
+    store.collect_garbage(&BTreeSet::from([digest.clone()]), Duration::from_hours(1)).unwrap();
+    store.collect_garbage(&BTreeSet::new(), Duration::from_hours(1)).unwrap();
+    assert!(store.has(&digest));
+}

@@ -255,7 +255,7 @@ async fn master_keeps_blobs_that_its_manifests_reference() {
     }
     let blob = castrum_model::manifest::Blob { digest: digest.clone(), size: 6 };
     assert!(world.publish(&master, &[world.manifest("agents-7", 1, Some(blob))]).await.is_empty());
-    let hours_ago = std::time::SystemTime::now() - Duration::from_hours(2);
+    let hours_ago = std::time::SystemTime::now() - Duration::from_hours(5);
     for path in old {
         std::fs::File::options().write(true).open(path).unwrap().set_modified(hours_ago).unwrap();
     }

@@ -15,6 +15,7 @@ pub mod keys;
 pub mod logs;
 pub mod moves;
 pub mod observability;
+pub mod patches;
 pub mod pods;
 pub mod pulls;
 pub mod pushes;

@@ -2,6 +2,7 @@
 
 mod cluster_faults;
 mod object_faults;
+mod patches;
 
 use std::collections::BTreeMap;
 
@@ -129,14 +130,16 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
 
     let (publish_faults, faults) = watch::channel(String::new());
     let (publish_objects, objects) = watch::channel(String::new());
+    let (publish_patches, patches) = watch::channel(String::new());
     let metrics = || async move {
-        let text = page.borrow().clone() + faults.borrow().as_str() + objects.borrow().as_str();
+        let text = [page, faults, objects, patches].map(|part| part.borrow().clone()).concat();
         ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text)
     };
     tokio::select! {
         result = controller.run(reconcile) => result,
         result = cluster_faults::export(&client, publish_faults) => result,
         result = object_faults::export(&client, publish_objects) => result,
+        result = patches::export(&client, publish_patches) => result,
         result = server::serve(&client, tls, PORT, Router::new().fallback(metrics)) => result,
     }
 }

@@ -174,3 +174,20 @@ tests:
           - {labels: '{alertname="OsUpdateFailing",node="no-mirror"}', value: 1}
           - {labels: '{alertname="RebootPending",node="no-window"}', value: 1}
           - {labels: '{alertname="RebootStuck",node="rebooting"}', value: 1}
+
+  # `watch` takes care of the patches for 70 minutes. An agent can neither raise nor silence the alert.
+  - interval: 1m
+    input_series:
+      - {series: 'castrum_patch_available{job="cluster",node="a",name="etcd"}', values: 1+0x140}
+      - {series: 'castrum_patch_available{job="cluster",node="b",name="etcd"}', values: 1+0x140}
+      - {series: 'castrum_patches_watched_until_timestamp_seconds{job="cluster",node="a"}', values: 4200+0x140}
+      - {series: 'castrum_patch_available{job="node",node="forger",name="invented"}', values: 1+0x140}
+      - {series: 'castrum_patches_watched_until_timestamp_seconds{job="node",node="forger"}', values: 99999+0x140}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="PatchAvailable"})
+        eval_time: 69m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="PatchAvailable",alertstate="firing"})
+        eval_time: 135m
+        exp_samples:
+          - {labels: '{}', value: 1}

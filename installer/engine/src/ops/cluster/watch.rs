@@ -21,6 +21,7 @@ use castrum_watch::decide::decide;
 use castrum_watch::pass::Memory;
 use castrum_watch::unfinished::Snapshot;
 
+use crate::access::patch_sources::announce_watch;
 use crate::backup::health::BackupHealth;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, WATCH};
@@ -35,6 +36,8 @@ use scaling::Autoscaler;
 pub use alerts::send_alerts;
 pub use castrum_watch::pass::WatchPass;
 
+const HOUR_MILLIS: u64 = 3_600_000;
+
 /// One process of `watch`.
 #[derive(Default)]
 pub struct Watch {
@@ -42,6 +45,8 @@ pub struct Watch {
     /// The number of the inputs that the last pass found to be older than the state.
     outdated_inputs: Option<u64>,
     autoscaler: Autoscaler,
+    /// When the masters were last told that this process takes care of patch releases.
+    announced_at: Option<Timestamp>,
 }
 
 impl Watch {
@@ -70,6 +75,14 @@ impl Watch {
         self.autoscaler.await_unschedulable_pod(context).await;
     }
 
+    /// Silences the masters' alert about patch releases for a day. After a failure, the next attempt is still early enough.
+    async fn announce(&mut self, context: &Context, now: Timestamp) {
+        if self.announced_at.is_none_or(|at| now.since(at) >= HOUR_MILLIS) {
+            self.announced_at = Some(now);
+            let _ = announce_watch(context, now.plus(24 * HOUR_MILLIS)).await;
+        }
+    }
+
     /// Carries out each decision, until one ends the pass.
     async fn carry_out(
         &mut self,
@@ -90,6 +103,9 @@ impl Watch {
 
         let summary = |error: Error| error.summary();
         let mut observation = Observation::take(&operation, record, &self.memory).await?;
+        if observation.facts.patch_window.is_some() && context.has_kubernetes_api() {
+            self.announce(context, observation.plan.now).await;
+        }
         loop {
             let Observation { record, preview, plan, facts } = &mut observation;
             let now = plan.now;

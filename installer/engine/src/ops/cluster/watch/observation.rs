@@ -12,7 +12,7 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_project::platform::PlatformSpec;
 use castrum_watch::alert::{Alert, WatchAlert, waiting};
-use castrum_watch::facts::Facts;
+use castrum_watch::facts::{Facts, Reboots};
 use castrum_watch::node::{Readiness, WatchedNode};
 use castrum_watch::pass::Memory;
 use castrum_watch::policy;
@@ -73,9 +73,14 @@ impl Observation {
 
 /// The facts by which the policy judges `plan`.
 pub(super) fn plan_facts(nodes: Vec<WatchedNode>, preview: &Preview, plan: &PlanReport) -> Facts {
-    let mut heartbeats = preview.desired.nodes.keys().filter_map(|node| preview.observed.heartbeat(node));
+    let heartbeats = preview.desired.nodes.keys().filter_map(|node| preview.observed.heartbeat(node));
+    let reboots = heartbeats.map(|heartbeat| match &heartbeat.status {
+        status if status.has_reboot_turn => Reboots::InProgress,
+        status if status.reboot_required => Reboots::Pending,
+        _ => Reboots::None,
+    });
     Facts {
-        awaits_reboot: heartbeats.any(|heartbeat| heartbeat.status.reboot_required),
+        reboots: reboots.max().unwrap_or_default(),
         nodes,
         state: preview.desired.state.clone(),
         unobserved: preview.observed.unobserved.clone(),
@@ -86,11 +91,8 @@ pub(super) fn plan_facts(nodes: Vec<WatchedNode>, preview: &Preview, plan: &Plan
 }
 
 /// A minor upgrade that is not committed must keep the target of its rollback.
-pub(super) fn patch_window<'a>(
-    blueprint: &'a Blueprint,
-    record: &ClusterRecord,
-) -> Option<&'a MaintenanceWindow> {
-    let is_exempt = record.pins.emulated_version().is_some();
+fn patch_window<'a>(blueprint: &'a Blueprint, record: &ClusterRecord) -> Option<&'a MaintenanceWindow> {
+    let is_exempt = blueprint.is_offline() || record.pins.emulated_version().is_some();
     if is_exempt { None } else { blueprint.maintenance_window() }
 }
 
