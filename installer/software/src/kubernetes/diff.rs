@@ -3,6 +3,8 @@
 //! The API server predicts the result of each write in a dry run, so defaults, units and mutating webhooks cause no
 //! false differences.
 
+use std::collections::BTreeMap;
+
 use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields};
 use castrum_planner::software::{ManualEdits, ReleaseChange};
 use futures_util::{StreamExt as _, stream};
@@ -266,8 +268,9 @@ pub(super) fn writes_between(
     namespace: &str,
     secrets: &KnownSecrets,
 ) -> Vec<ObjectChange> {
+    let installed = by_identity(installed, namespace);
     let changes = without_hooks(next).filter_map(|declared| {
-        let Some(before) = find(installed, declared, namespace) else {
+        let Some(before) = installed.get(&identity(declared, namespace)) else {
             return Some(whole_object(declared, ObjectAction::Create));
         };
         let change = update(declared, &visible_fields(before), &visible_fields(declared), secrets);
@@ -282,8 +285,10 @@ pub(super) fn deletions_between<'a>(
     next: &[Value],
     namespace: &str,
 ) -> Vec<ObjectChange> {
-    let deleted = installed
-        .filter(|object| annotation(object, POLICY) != "keep" && find(next, object, namespace).is_none());
+    let next = by_identity(next, namespace);
+    let deleted = installed.filter(|object| {
+        annotation(object, POLICY) != "keep" && !next.contains_key(&identity(object, namespace))
+    });
     deleted.map(|object| whole_object(object, ObjectAction::Delete)).collect()
 }
 
@@ -317,9 +322,19 @@ pub(super) fn without_hooks(objects: &[Value]) -> impl Iterator<Item = &Value> {
 
 /// The version of `object` among `objects`. `namespace` is that of objects that name none.
 pub(super) fn find<'a>(objects: &'a [Value], object: &Value, namespace: &str) -> Option<&'a Value> {
-    let key = |object: &Value| (display_name(object), namespace_of(object, namespace).to_owned());
-    let wanted = key(object);
-    objects.iter().find(|other| key(other) == wanted)
+    let name = name_of(object);
+    let mut same_name =
+        objects.iter().filter(|other| other["metadata"]["name"].as_str().unwrap_or_default() == name);
+    same_name.find(|other| identity(other, namespace) == identity(object, namespace))
+}
+
+/// Like [`find`], for many lookups.
+fn by_identity<'a>(objects: &'a [Value], namespace: &str) -> BTreeMap<String, &'a Value> {
+    objects.iter().rev().map(|object| (identity(object, namespace), object)).collect()
+}
+
+fn identity(object: &Value, namespace: &str) -> String {
+    format!("{}/{}", namespace_of(object, namespace), display_name(object))
 }
 
 #[cfg(test)]
