@@ -7,6 +7,7 @@ mod interrupt;
 mod os_error;
 mod output;
 mod preferences;
+mod random;
 mod terminal;
 mod ui;
 pub mod view;

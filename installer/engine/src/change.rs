@@ -7,6 +7,7 @@
 //! An operation that does not roll out the blueprint, such as `node power`, uses only [`approve::approve`].
 
 pub(crate) mod administrators;
+mod alert_test;
 pub(crate) mod applied;
 pub(crate) mod approve;
 pub(crate) mod billing;

@@ -20,11 +20,13 @@ pub const VIRTUAL_ADDRESS: &str = "203.0.113.250";
 pub const NEIGHBOUR: usize = 4;
 /// The login of `tests/emulators/internet/registry.htpasswd`.
 pub const REGISTRY_LOGIN: &str = "shop:open-sesame";
+const CHAT_PORT: u16 = 18099;
 
 pub struct Internet {
     pub hosts: ExistingHosts,
     dir: PathBuf,
     services: RunningProcess,
+    chat: RunningProcess,
     _bucket: Bucket,
 }
 
@@ -53,7 +55,11 @@ impl Internet {
         command.arg(bucket.endpoint.trim_start_matches("http://")).current_dir(&dir);
         let services = RunningProcess::start(command, &dir);
 
-        let mut internet = Self { hosts, dir, services, _bucket: bucket };
+        let mut chat = Command::new("python3");
+        chat.args(["-c", include_str!("../outages/receiver.py"), ADDRESS, &CHAT_PORT.to_string()]);
+        let chat = RunningProcess::start(chat, &dir);
+
+        let mut internet = Self { hosts, dir, services, chat, _bucket: bucket };
         internet.await_services();
         for number in 1..=NEIGHBOUR {
             internet.set_up_host(number);
@@ -106,9 +112,15 @@ impl Internet {
             ("SSL_CERT_FILE", self.dir.join("ca.crt").display().to_string()),
             ("NO_PROXY", "*".to_owned()),
             ("CASTRUM_BACKUP_CREDENTIALS", format!("{KEY_ID}:{SECRET}")),
+            ("ALERTS_WEBHOOK", webhook_url()),
             ("REGISTRY_LOGIN", REGISTRY_LOGIN.to_owned()),
         ];
         world.environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    }
+
+    /// The number of messages with `text` that the chat has received.
+    pub fn chat_messages(&self, text: &str) -> usize {
+        self.chat.output(-1).stdout.lines().filter(|message| message.contains(text)).count()
     }
 
     /// A host's IPv4 and IPv6 address.
@@ -142,6 +154,10 @@ impl Internet {
         let open = report.lines().filter(|line| line.contains(" open "));
         open.filter_map(|line| line.split_once('/')?.0.parse().ok()).collect()
     }
+}
+
+pub fn webhook_url() -> String {
+    format!("http://{ADDRESS}:{CHAT_PORT}/hooks/shop")
 }
 
 pub fn host_name(number: usize) -> String {

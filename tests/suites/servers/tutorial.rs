@@ -6,7 +6,7 @@ use std::process::Command;
 use castrum_tests::backups::{KEY_ID, SECRET};
 use serde_json::{Value, json};
 
-use super::internet::Internet;
+use super::internet::{Internet, webhook_url};
 use super::stock_host;
 use crate::world::{
     APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster, castrum_binary, with_test_version,
@@ -26,7 +26,7 @@ fn tutorial_is_short_and_opens_the_readme() {
     let blueprint = blocks(TUTORIAL, "yaml").concat();
 
     assert!(blocks(TUTORIAL, "sh").concat().lines().count() <= 3);
-    assert!(blueprint.lines().count() <= 15);
+    assert!(blueprint.lines().count() <= 16);
     assert_eq!(blocks(README, "yaml")[0], blocks(TUTORIAL, "yaml")[0]);
 }
 
@@ -53,17 +53,19 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
 
     let written = fs::read_to_string(world.blueprint()).expect("a blueprint");
     let written: Vec<_> = written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
-    assert_eq!(written, blueprint.lines().take(6).collect::<Vec<_>>());
+    assert_eq!(written, blueprint.lines().take(7).collect::<Vec<_>>());
 
     let blueprint = with_test_version(&blueprint);
     world.write("cluster.yaml", &blueprint);
-    let apply = apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}"));
+    let apply = apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}")).replace("URL", &webhook_url());
     let applied = run_in_terminal(world, &apply);
     assert_eq!(applied.code, 0, "{}", applied.tail());
     assert!(
         applied.stdout.contains("letsencrypt.org/repository"),
         "the plan lacks the CA's terms:\n{applied:?}"
     );
+
+    assert_eq!(internet.chat_messages("shop: test message"), 1, "{}", applied.tail());
 
     // Later scenarios edit the blueprint with `set`.
     let blueprint: Value = serde_saphyr::from_str(&blueprint).expect("YAML");
@@ -78,7 +80,8 @@ fn run_in_terminal(world: &TestCluster, commands: &str) -> RunOutput {
     shell
         .envs(world.upstream_environment())
         .envs(&world.environment)
-        .env_remove("CASTRUM_BACKUP_CREDENTIALS");
+        .env_remove("CASTRUM_BACKUP_CREDENTIALS")
+        .env_remove("ALERTS_WEBHOOK");
     shell.env("XDG_CONFIG_HOME", world.dir().join("config")).env("SHELL", "/bin/sh").env("TERM", "dumb");
 
     RunningProcess::start(shell, world.dir()).wait(APPLY_TIMEOUT)

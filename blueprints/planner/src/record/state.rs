@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::availability::PinnedAvailability;
 use castrum_model::manifest::Blob;
 use castrum_model::membership::{MemberList, MemberLists, pin_member_list};
-use castrum_model::names::{ComponentName, NodeName, Role, SiteName, Timestamp};
+use castrum_model::names::{ComponentName, Digest, NodeName, Role, SiteName, Timestamp};
 use castrum_model::resource::Disk;
 use castrum_model::wireguard::PeerList;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,7 @@ pub struct ClusterState {
     scaling: Box<ScalingLog>,
     os_updates: Box<OsUpdateLog>,
     patches: Box<PatchLog>,
+    tested_receivers: BTreeMap<String, Digest>,
 }
 
 /// The state file omits such a field, so a new field does not change the bytes of an existing state.
@@ -132,6 +133,8 @@ pub enum StateChange {
     SetScaling(ScalingLog),
     /// Records the progress and the failures of unattended patch releases.
     SetPatches(Box<PatchLog>),
+    /// Records the receivers of alerts that have accepted a test message.
+    SetTestedReceivers(BTreeMap<String, Digest>),
     /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
@@ -229,6 +232,11 @@ impl ClusterState {
 
     pub fn patches(&self) -> &PatchLog {
         &self.patches
+    }
+
+    /// The digest of the settings with which each receiver of alerts has accepted a test message.
+    pub fn tested_receivers(&self) -> &BTreeMap<String, Digest> {
+        &self.tested_receivers
     }
 
     /// Whether the machine of `node` is marked for replacement.
@@ -380,6 +388,7 @@ impl ClusterState {
             StateChange::SetRepairs(log) => *self.repairs = log,
             StateChange::SetScaling(log) => *self.scaling = log,
             StateChange::SetPatches(log) => self.patches = log,
+            StateChange::SetTestedReceivers(receivers) => self.tested_receivers = receivers,
             StateChange::Reset => *self = Self::default(),
         }
     }

@@ -32,7 +32,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
     let runtime = ops::runtime_for_provider(None)?;
     let frontend = Unattended { global, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
     let mut watch = Watch::default();
-    let mut reporter = Reporter { global, alerts: AlertLog::default(), has_warned: false };
+    let mut reporter = Reporter { global, has_warned: false };
     let mut context = None;
 
     while !frontend.cancel.is_set() {
@@ -46,12 +46,12 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         if let (Err(error), None) = (&pass, &context) {
             report_readiness(args, &error.summary());
         }
-        reporter.report(&pass.unwrap_or_else(|error| failed_check(&error)));
+        reporter.report(&mut watch.alerts, &pass.unwrap_or_else(|error| failed_check(&error)));
 
         if let Some(context) = &context {
-            let send = ops::send_alerts(context, &reporter.alerts, args.interval);
+            let send = ops::send_alerts(context, &watch.alerts, args.interval);
             let sent = run_on(ops::runtime_for_provider(None)?, Box::pin(send));
-            reporter.record_delivery(&sent);
+            reporter.record_delivery(&mut watch.alerts, &sent);
         }
 
         let pause = async {
@@ -85,14 +85,13 @@ fn failed_check(error: &Error) -> WatchPass {
 /// Prints each action, and each alert once when it fires and once when it is resolved.
 struct Reporter<'a> {
     global: &'a Global,
-    alerts: AlertLog,
     /// Whether the last delivery failed.
     has_warned: bool,
 }
 
 impl Reporter<'_> {
-    fn report(&mut self, pass: &WatchPass) {
-        let (fired, resolved) = self.alerts.record(pass);
+    fn report(&self, alerts: &mut AlertLog, pass: &WatchPass) {
+        let (fired, resolved) = alerts.record(pass);
         self.print_alerts(&fired, "firing");
         for action in &pass.actions {
             self.print("", action, json::WatchEvent::Action);
@@ -100,9 +99,9 @@ impl Reporter<'_> {
         self.print_alerts(&resolved, "resolved");
     }
 
-    fn record_delivery(&mut self, sent: &Result<(), Error>) {
+    fn record_delivery(&mut self, alerts: &mut AlertLog, sent: &Result<(), Error>) {
         match sent {
-            Ok(()) => self.alerts.unsent.clear(),
+            Ok(()) => alerts.unsent.clear(),
             Err(_) if self.has_warned => {}
             Err(error) => {
                 note(&format!("warning: the alerts have not reached Alertmanager: {}\n", error.summary()));

@@ -14,8 +14,9 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use castrum_model::names::Digest;
 use castrum_project::error::Error;
-use ring::rand::{self, SystemRandom};
 use serde_json::{Value, json};
+
+use crate::random::random_key;
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -31,12 +32,6 @@ impl Access {
     pub fn new() -> Result<Self, Error> {
         Ok(Self { token: random_key()?, is_token_used: AtomicBool::new(false), session: random_key()? })
     }
-}
-
-fn random_key() -> Result<String, Error> {
-    let random = rand::generate::<[u8; 16]>(&SystemRandom::new());
-    let random = random.map_err(|_| Error::other("the system's random number generator failed"))?;
-    Ok(format!("{:032x}", u128::from_be_bytes(random.expose())))
 }
 
 /// Compares digests, so that the time of the comparison says nothing about `key`.

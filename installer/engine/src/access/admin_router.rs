@@ -22,6 +22,9 @@ use super::admin_cert::{issuing_keyring, router_endpoints};
 use super::node::NodeAccess;
 use super::tunnel::LocalForward;
 
+/// Alertmanager's alerts: <https://github.com/prometheus/alertmanager/blob/main/api/v2/openapi.yaml>.
+pub(crate) const ALERTS_PATH: &str = "/alertmanager/api/v2/alerts";
+
 /// The name and the lifetime in seconds of the client certificate, which exists only in memory. The routers accept alerts
 /// only under this name.
 const CERTIFICATE_USER: &str = "castrum-monitoring";

@@ -28,6 +28,7 @@ use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
 
 use super::administrators;
+use super::alert_test::test_receivers;
 use super::applied::{begin_apply, update_last_apply};
 use super::approve::{Approval, ApprovedPlan};
 use super::data_loss::guard_deletions;
@@ -254,7 +255,18 @@ impl Execution<'_> {
             diagnoses = diagnose_nodes(context, &record, &desired, observed, observed_at, None).await;
         }
 
+        let mut notes = Vec::new();
+        if is_converged && self.requires_health && !self.is_unattended && !engine.cancel.is_set() {
+            let tested = self.unless_cancelled(Box::pin(test_receivers(context, &mut notes))).await?;
+            if let Err(error) = tested {
+                failure.get_or_insert(error.class);
+                errors.push(error);
+            }
+        }
+
         let run = RunResult::finish(engine, outcome, failure, &errors);
+        // The display of the run's progress would overwrite an earlier note.
+        operation.frontend.note(&notes.concat());
         Ok(ApplyResult {
             run,
             observed_at,

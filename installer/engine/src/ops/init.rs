@@ -28,6 +28,9 @@ use crate::notifier::Notifier;
 /// The networks in which a container range is placed if its default is in use (RFC 1918 and RFC 6598).
 const SPARE_NETWORKS: [&str; 3] = ["10.192.0.0/10", "172.16.0.0/12", "100.64.0.0/10"];
 
+/// The receiver in every new blueprint for real machines. `apply` needs its URL, so no cluster is silent by mistake.
+pub const ALERTS_SECTION: &str = r#"alerts: { webhook: "env:ALERTS_WEBHOOK" }"#;
+
 const EXAMPLES: &str = r#"# https: { email: ops@example.org }
 # backup: { to: s3://my-backups, schedule: "0 3 * * *" }
 # software: { db: { chart: castrum/postgresql } }
@@ -156,6 +159,8 @@ fn compose(
     if !choice.is_empty() {
         lines.push(format!("stack:\n  {}", choice.join("\n  ")));
     }
+
+    lines.push(ALERTS_SECTION.to_owned());
 
     let text = format!("{}\n{EXAMPLES}", lines.join("\n"));
     document::fmt::format(&document::read("the new blueprint", text.as_bytes())).map_err(Error::invalid)
@@ -303,13 +308,14 @@ mod tests {
     }
 
     #[test]
-    fn one_host_needs_six_lines() {
+    fn one_host_needs_few_lines() {
         let expected = "apiVersion: castrum/v1
 name: shop
 sites:
   rented: { provider: ssh, ssh: { user: root } }
 groups:
   servers: { role: master, schedulable: true, ingress: true, machines: [{ address: vps1.example.org }] }
+alerts: { webhook: \"env:ALERTS_WEBHOOK\" }
 ";
         assert_eq!(valid_blueprint(vec![host(1)]), [expected, EXAMPLES].concat());
     }

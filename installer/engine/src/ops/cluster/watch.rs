@@ -10,15 +10,17 @@ mod patches;
 mod repair;
 mod scaling;
 
+use std::cell::RefCell;
+
 use castrum_model::names::Timestamp;
 use castrum_planner::record::StateChange;
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass};
 use castrum_reconcile::cancel::Cancel;
 use castrum_watch::action::{Action, Repair};
-use castrum_watch::alert::WatchAlert;
+use castrum_watch::alert::{Alerts, WatchAlert};
 use castrum_watch::decide::decide;
-use castrum_watch::pass::Memory;
+use castrum_watch::pass::{AlertLog, Memory};
 use castrum_watch::unfinished::Snapshot;
 
 use crate::access::patch_sources::announce_watch;
@@ -28,6 +30,7 @@ use crate::change::operation::{Operation, WATCH};
 use crate::change::out_of_service::taint_stopped_nodes;
 use crate::notifier::fetch_events;
 use crate::software::patches::search_patches;
+use alerts::keep_firing;
 use node_objects::observe_readiness;
 use observation::{Observation, observe_health, plan_software, snapshot};
 use repair::{reboot, save};
@@ -41,6 +44,8 @@ const HOUR_MILLIS: u64 = 3_600_000;
 /// One process of `watch`.
 #[derive(Default)]
 pub struct Watch {
+    /// The caller records each pass here, and sends the alerts between the passes.
+    pub alerts: AlertLog,
     memory: Memory,
     /// The number of the inputs that the last pass found to be older than the state.
     outdated_inputs: Option<u64>,
@@ -54,7 +59,14 @@ impl Watch {
     /// [`castrum_project::applied_inputs::StateLocation::load`].
     pub async fn pass(&mut self, context: &Context, frontend: &dyn Frontend) -> WatchPass {
         let mut pass = WatchPass::default();
-        match self.carry_out(context, frontend, &mut pass).await {
+        let found = RefCell::default();
+        let earlier = self.alerts.firing.clone();
+        let result = tokio::select! {
+            biased;
+            result = Box::pin(self.carry_out(context, frontend, &mut pass, &found)) => result,
+            never = keep_firing(context, earlier, &found) => match never {},
+        };
+        match result {
             Ok(()) => pass.is_complete = true,
             Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
             Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
@@ -83,12 +95,13 @@ impl Watch {
         }
     }
 
-    /// Carries out each decision, until one ends the pass.
+    /// Carries out each decision, until one ends the pass. `found` gets the alerts of each decision before its action begins.
     async fn carry_out(
         &mut self,
         context: &Context,
         frontend: &dyn Frontend,
         pass: &mut WatchPass,
+        found: &RefCell<Alerts>,
     ) -> Result<(), Error> {
         let Context { project, blueprint, .. } = context;
         let mut operation = Operation::begin(context, frontend, WATCH)?;
@@ -112,6 +125,7 @@ impl Watch {
             let cluster @ Snapshot { desired, observed, .. } = snapshot(preview, now);
             let decision = decide(facts, &blueprint.watch, now);
             (*pass, self.memory) = (decision.pass, decision.memory);
+            found.borrow_mut().clone_from(&pass.alerts);
             if let Some(change) = decision.change {
                 save(project, change)?;
             }

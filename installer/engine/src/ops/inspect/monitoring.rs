@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
+use castrum_kube_api::alerts::{TEST_ALERT, subject};
 use castrum_planner::health::ObservedApi;
 use castrum_project::context::Context;
 use castrum_project::error::Error;
@@ -11,7 +12,7 @@ use castrum_state::keyring::trust::unix_seconds;
 use futures_util::future::try_join3;
 use serde::{Deserialize, Serialize};
 
-use crate::access::admin_router::AdminRouter;
+use crate::access::admin_router::{ALERTS_PATH, AdminRouter};
 use crate::access::deadline::within;
 
 const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +68,9 @@ pub struct Alert {
     pub annotations: BTreeMap<String, String>,
     pub starts_at: jiff::Timestamp,
     pub status: AlertStatus,
+    /// What the alert is about, as messages name it.
+    #[serde(skip_deserializing)]
+    pub subject: String,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,12 +116,14 @@ pub async fn alert_warnings(context: &Context, api: &ObservedApi) -> String {
     text
 }
 
-/// The alerts that are firing, including silenced and inhibited ones, but not the heartbeat.
+/// The alerts that are firing, including silenced and inhibited ones, but neither the heartbeat nor tests.
 pub async fn list_alerts(context: &Context) -> Result<Vec<Alert>, Error> {
-    AdminRouter::connect(context, &[KubernetesComponent::Alertmanager])
-        .await?
-        .get("/alertmanager/api/v2/alerts", &[("filter", r#"severity!="heartbeat""#)])
-        .await
+    let router = AdminRouter::connect(context, &[KubernetesComponent::Alertmanager]).await?;
+    let without_tests = format!(r#"alertname!="{TEST_ALERT}""#);
+    let filters = [("filter", r#"severity!="heartbeat""#), ("filter", without_tests.as_str())];
+
+    let alerts: Vec<Alert> = router.get(ALERTS_PATH, &filters).await?;
+    Ok(alerts.into_iter().map(|alert| Alert { subject: subject(&alert.labels), ..alert }).collect())
 }
 
 /// A response of Prometheus: <https://prometheus.io/docs/prometheus/latest/querying/api/#expression-query-result-formats>.

@@ -10,13 +10,16 @@ export default function alerts() {
 
 export const alertName = ({ labels }) => badge(SEVERITY_TONES[labels.severity] ?? "change", labels.alertname);
 
+/** The summary and the description, of which an alert may have either or both. */
+export const alertText = ({ annotations }) => [annotations.summary, annotations.description].filter(Boolean).join(" ");
+
 function list(alerts) {
   const otherLabels = ({ labels }) => Object.entries(labels).filter(([name]) => !OWN_COLUMNS.includes(name));
   const columns = [
     ["Alert", alertName],
     ["Severity", ({ labels, status }) => [labels.severity, status.state === "suppressed" && muted(" (suppressed)")]],
     ["Node", ({ labels }) => labels.node && nodeLink(labels.node)],
-    ["Summary", ({ annotations }) => annotations.summary ?? annotations.description, "wrap"],
+    ["Summary", alertText, "wrap"],
     ["Runbook", ({ annotations }) => annotations.runbook ?? annotations.runbook_url, "mono"],
     ["Labels", (alert) => tags(otherLabels(alert).map((pair) => pair.join("="))), "wrap"],
     ["Started", (alert) => muted(ago(Date.parse(alert.starts_at))), "number"],

@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { ago, bytes, counted, duration, percent, sum } from "../format.js";
 import { badge, bar, card, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
-import { alertName } from "./alerts.js";
+import { alertName, alertText } from "./alerts.js";
 import { backupSize } from "./backups.js";
 import { nodeState } from "./nodes.js";
 import { runState } from "./runs.js";
@@ -182,7 +182,9 @@ function endpointsCard({ endpoints: ofResources, ingress_address: address }) {
 
 function warningsCard({ warnings, backups }, alerts) {
   const items = [
-    ...alerts.filter((alert) => alert.status.state !== "suppressed").map((alert) => [alertName(alert), alert.annotations.summary ?? ""]),
+    ...alerts
+      .filter((alert) => alert.status.state !== "suppressed")
+      .map((alert) => [alertName(alert), [alert.subject, alertText(alert)].filter(Boolean).join(": ")]),
     ...warnings.map(({ message, nodes }) => [badge("warn", counted(nodes.length, "node")), message]),
   ];
   if (backups?.bucket === null) items.push([badge("warn", "Backups"), "Without a `backup` section, nothing leaves the cluster."]);
