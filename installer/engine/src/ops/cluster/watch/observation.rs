@@ -2,7 +2,7 @@
 
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::maintenance::MaintenanceWindow;
-use castrum_model::names::{GroupName, Timestamp};
+use castrum_model::names::{GroupName, NodeName, Timestamp};
 use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::record::{ClusterRecord, NodeLifecycle};
@@ -128,13 +128,18 @@ fn apply_obstacle(
 pub(super) fn watched_nodes(blueprint: &Blueprint, preview: &Preview) -> Vec<WatchedNode> {
     let Preview { desired, observed, clock, .. } = preview;
     let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, clock.now());
+    let is_expected = |name: &NodeName| {
+        let is_rebooting = observed.reboot_heartbeat(name, &desired.limits, clock.now()).is_some();
+        is_rebooting || desired.state.scaling().is_joining(name)
+    };
+
     let nodes = desired.nodes.iter().map(|(name, node)| WatchedNode {
         name: name.clone(),
         role: node.role,
         group: node.group.clone(),
         zone: node.zone.clone(),
         last_heartbeat: observed.heartbeat(name).map(|heartbeat| heartbeat.at),
-        is_down: health.nodes[name].is_down() && !desired.state.scaling().is_joining(name),
+        is_down: health.nodes[name].is_down() && !is_expected(name),
         is_stopped: is_stopped(name, desired, observed),
         readiness: Readiness::NotAsked,
         is_ephemeral: desired.machine_spec(node).is_some_and(policy::is_spot)
