@@ -113,10 +113,12 @@ pub enum PlanFinding {
     },
 
     UnfinishedRebuild,
-    /// The plan creates an empty cluster in the place of one that has backups.
+    /// The plan is for an empty cluster in the place of one that has backups.
     FormerCluster {
         store: String,
         last_backup: String,
+        /// Whether `apply` refuses it, because the project lacks the keys of the backups in its bucket.
+        is_refused: bool,
     },
     UnusableBucket {
         bucket: String,

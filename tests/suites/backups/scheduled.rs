@@ -49,6 +49,7 @@ fn cluster_returns_from_its_bucket() {
             scenario("wrong credential", &|world| wrong_credential_is_refused(world, &bucket)),
             setup("schedule", &|world| masters_begin_to_back_up(world, &bucket)),
             scenario("agents", &|world| only_masters_have_the_credential(world, &bucket)),
+            scenario("lost laptop", &fresh_checkout_fetches_the_keyring),
             scenario("late answer", &|world| late_answer_hides_no_backup(world, &bucket)),
             scenario("verification", &masters_restore_each_subject_as_a_test),
             scenario("alerts", &|world| problems_of_one_claim_fire_and_clear(world, &bucket)),
@@ -272,6 +273,30 @@ fn old_backups_are_pruned(world: &TestCluster, bucket: &Bucket) {
         });
     }
     assert_eq!(bucket.keys(FOREIGN_OBJECT).len(), 1);
+}
+
+fn fresh_checkout_fetches_the_keyring(world: &TestCluster) {
+    let laptop = world.dir().join("laptop");
+    fs::create_dir_all(&laptop).expect("a directory");
+    for file in ["cluster.yaml", "castrum.lock", CREDENTIAL_FILE] {
+        fs::copy(world.dir().join(file), laptop.join(file)).expect("a copy");
+    }
+    let command = |line: &str| {
+        let mut command = world.castrum_in(&laptop);
+        command.args(line.split(' ')).env("XDG_CONFIG_HOME", laptop.join("config"));
+        command
+    };
+
+    world.write("laptop/code", &world.run_ok(&["keys", "recovery-code"]).stdout);
+    let code = fs::File::open(laptop.join("code")).expect("a file");
+    assert!(command("keys recovery-code --enter").stdin(code).status().expect("castrum runs").success());
+
+    let start = |line: &str| RunningProcess::start(command(line), &laptop);
+    let recovered = assert_ends(start("state recover --yes"), 0, "fetched the keyring");
+    assert!(!printed(&recovered, "re-enroll"), "{}", recovered.tail());
+    assert_ends(start("kubectl -- get nodes"), 0, "masters-1");
+    // A new keyring would have locked the first directory out.
+    world.run_ok(&["node", "ssh", "masters-1", "--", "true"]);
 }
 
 /// Creates a project with only the files of the Git repository, the bucket's credential and the recovery key.

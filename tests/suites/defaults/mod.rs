@@ -3,6 +3,7 @@
 
 mod alerts;
 mod exposure;
+mod loss;
 mod os_updates;
 mod text;
 
@@ -21,6 +22,7 @@ fn defaults_are_right_and_safe() {
         &[setup("apply", &apply)][..],
         alerts::SCENARIOS,
         exposure::SCENARIOS,
+        loss::SCENARIOS,
         text::SCENARIOS,
         &[teardown("destroy", &TestCluster::destroy_ok)],
     ];

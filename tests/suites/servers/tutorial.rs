@@ -52,7 +52,11 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
     internet.hosts.exec(1, rules.unwrap_or_else(|| panic!("no command for ufw\n{}", initialized.tail())));
 
     let written = fs::read_to_string(world.blueprint()).expect("a blueprint");
-    let written: Vec<_> = written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let mut written: Vec<_> =
+        written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    let at = written.iter().position(|line| *line == "administrators:").expect("the user's key is listed");
+    let administrator = written.drain(at..at + 2).collect::<String>();
+    assert!(administrator.contains(": ssh-ed25519 "), "{administrator}");
     assert_eq!(written, blueprint.lines().take(7).collect::<Vec<_>>());
 
     let blueprint = with_test_version(&blueprint);
@@ -66,6 +70,9 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
     );
 
     assert_eq!(internet.chat_messages("shop: test message"), 1, "{}", applied.tail());
+
+    // The tutorial's own blueprint has no administrator.
+    assert!(applied.stdout.contains("AGE-SECRET-KEY-1"), "no recovery code:\n{}", applied.tail());
 
     // Later scenarios edit the blueprint with `set`.
     let blueprint: Value = serde_saphyr::from_str(&blueprint).expect("YAML");

@@ -18,6 +18,12 @@ pub enum Keys {
     /// The new passphrase is read from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file named by
     /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`. If neither is set, a new key is generated.
     Reseal(Approval),
+    /// Print the secret code that opens the keyring and the backups on another machine
+    RecoveryCode {
+        /// Read the code from standard input instead, and save it on this machine
+        #[arg(long)]
+        enter: bool,
+    },
     /// Issue a short-lived client certificate for the admin router
     AdminCert(AdminCert),
 }

@@ -5,6 +5,7 @@ use castrum_project::error::Error;
 use castrum_project::platform::PlatformSpec;
 use castrum_reconcile::Outcome;
 
+use super::recovery_code;
 use super::shared::{block_on, load, load_quietly, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
@@ -67,13 +68,19 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
             bundle: args.bundle.clone(),
         };
         let terminal = Terminal::approving_plan(global, args.approval);
+        let creates_keyring = context.has_machines() && context.project.has_keyring().is_ok_and(|has| !has);
         let is_commit_due = || Ok::<_, Error>(args.commit && ops::awaits_commit(&context.project)?);
 
         // Before a commit, this finishes the first stage and verifies that the cluster is healthy.
         if !(terminal.dry_run && is_commit_due()?) {
-            let result = Box::pin(ops::apply(&context, &terminal, options.clone())).await?;
-            if result.run.failure.is_some() || !is_commit_due()? {
-                return Ok(summarize(context.platform(), &result, global));
+            let result = Box::pin(ops::apply(&context, &terminal, options.clone())).await;
+            let is_converged = result.as_ref().is_ok_and(|result| result.run.failure.is_none());
+            if !is_converged || !is_commit_due()? {
+                let code = result.map(|result| summarize(context.platform(), &result, global));
+                if creates_keyring {
+                    recovery_code::offer(&context, &terminal);
+                }
+                return code;
             }
         }
         let result = Box::pin(ops::commit_upgrade(&context, &terminal, options)).await?;

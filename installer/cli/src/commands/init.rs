@@ -1,5 +1,7 @@
 //! `castrum init`: writes a blueprint for existing hosts, or a commented example.
 
+mod own_key;
+
 use std::path::Path;
 
 use castrum_config::stack::Stack;
@@ -16,6 +18,7 @@ use crate::exit;
 use crate::output::{note, print};
 use crate::terminal::Terminal;
 use crate::view::findings::version_lines;
+use own_key::add_own_key;
 
 pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     let path = global.file.display();
@@ -44,6 +47,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         text = text.replace(STACK, &PACKAGED_STACK.replace("@version@", version));
     }
 
+    let text = add_own_key(text, provider)?;
     if global.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
@@ -71,6 +75,7 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
             .is_ok()
     };
     let text = Box::pin(ops::blueprint_for_hosts(&name, stack, hosts, &trusts)).await?;
+    let text = add_own_key(text, "ssh")?;
 
     if global.file == Path::new("-") {
         print(&text);

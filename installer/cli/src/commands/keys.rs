@@ -6,6 +6,7 @@ use castrum_project::error::{Error, ErrorClass, WithClass as _};
 use castrum_transport::command_line;
 
 use super::apply::summarize;
+use super::recovery_code;
 use super::shared::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
@@ -18,6 +19,8 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
     match args {
         args::Keys::AdminCert(args) => admin_cert(args, global).await,
         args::Keys::List => list(&load_quietly(global)?, global).await,
+        args::Keys::RecoveryCode { enter: true } => recovery_code::enter(&load_quietly(global)?, global),
+        args::Keys::RecoveryCode { enter: false } => recovery_code::show(&load_quietly(global)?, global),
         args::Keys::Rotate(approval) => {
             let context = load(global)?;
             let result = ops::rotate_keys(&context, &Terminal::approving_plan(global, *approval)).await?;

@@ -16,6 +16,7 @@ mod machine;
 mod node;
 mod package;
 mod provider;
+mod recovery_code;
 pub(crate) mod shared;
 mod state;
 mod validate;

@@ -191,7 +191,13 @@ fn wording(finding: &PlanFinding) -> Wording {
             "the rebuild of the cluster has not ended, so data may be missing",
             "run `castrum backup restore --all` again",
         ),
-        PlanFinding::FormerCluster { store, last_backup } => hinted(
+        PlanFinding::FormerCluster { store, last_backup, is_refused: true } => hinted(
+            &format!(
+                "`apply` refuses this plan, because `{store}` has the backups of this cluster, up to {last_backup}"
+            ),
+            "run `castrum backup restore --all` if the cluster is lost, or `castrum state recover` if it still runs",
+        ),
+        PlanFinding::FormerCluster { store, last_backup, is_refused: false } => hinted(
             &format!(
                 "this creates an EMPTY cluster, although `{store}` has the backups of a former one, up to {last_backup}"
             ),

@@ -1,5 +1,7 @@
 //! The encrypted keyring in a backup store, with which a cluster is rebuilt after its project directory is lost.
 
+use std::time::Duration;
+
 use castrum_backup::recovery::{self, RecoveryFile};
 use castrum_backup::storage::{self, Storage};
 use castrum_backup::{Keys, Store};
@@ -10,7 +12,10 @@ use castrum_state::keyring::{BackupKeysFile, KeyringFile, Unlock, storage_of};
 use castrum_state::store::Project;
 
 use super::store::{BackupSource, default_storage, own_keys, path_in};
+use crate::access::deadline::within;
 use crate::notifier::Notifier;
+
+const FETCH_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Fails unless the bucket of the `backup` section works, and the keyring can read the cluster's backups in it.
 /// A dry run only reads.
@@ -200,6 +205,21 @@ pub(crate) async fn fetch_keyring(
     let text =
         format!("the keyring `{}` is missing, and no backup store has a copy", keyring.path().display());
     Err(Error::refused(text).hint("check `backup.to`, or name the directory with the backups in `--from`"))
+}
+
+/// Like [`fetch_keyring`] for the default store alone, whose failure is only a warning. Returns whether it has fetched one.
+pub(crate) async fn try_fetch_keyring(context: &Context, notifier: &dyn Notifier) -> Result<bool, Error> {
+    let cluster = context.existing_record()?.pins.cluster_id;
+    let keyring = context.project.keyring(&cluster)?;
+    let fetch = async { import_keyring(notifier, &*default_storage(context)?, &cluster, &keyring).await };
+
+    Ok(within(FETCH_TIMEOUT, fetch).await.unwrap_or_else(|error| {
+        notifier.warn("the keyring was not fetched from the backup store", &error);
+        for hint in &error.hints {
+            notifier.hint(hint);
+        }
+        false
+    }))
 }
 
 /// Imports the newest keyring that the recovery key opens. Returns false if `storage` has no keyring.

@@ -260,7 +260,7 @@ pub(crate) fn refuse_without_keyring(project: &Project, observed: &Observed) -> 
     let text = format!("the cluster has machines, but its keyring `{}` is missing", keyring.path().display());
     let blueprint = project.blueprint_path().display();
     Err(Error::refused(text).hint(format!(
-        "restore the keyring, or create a new one with `castrum state recover -f {blueprint}`"
+        "run `castrum state recover -f {blueprint}`, which fetches it from the backup store or creates a new one"
     )))
 }
 

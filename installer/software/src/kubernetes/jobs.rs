@@ -129,9 +129,11 @@ fn upgrade_values(stored: &mut Map<String, Value>, wanted: &Map<String, Value>) 
     }
 }
 
-/// Castrum 0.2.0 removed the last line break of a secret's file, and read a variable as a number or a boolean if it could.
+/// Castrum 0.2.0 removed the last line break of a secret's file, and kept its byte order mark. It read a variable as a
+/// number or a boolean if it could.
 fn was_read_as(text: &str, stored: &Value) -> bool {
     if let Some(stored) = stored.as_str() {
+        let stored = stored.trim_start_matches('\u{feff}');
         return text.trim_end_matches(['\r', '\n']) == stored.trim_end_matches(['\r', '\n']);
     }
 

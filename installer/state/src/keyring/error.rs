@@ -196,7 +196,7 @@ impl KeyringError {
             Self::OutdatedIdentity { .. } => "run `castrum apply`, which gives the masters the current key",
             Self::KeyFileMissing { key } => &format!(
                 "run the command as the user, and with the HOME, that created this cluster, or copy the recovery key \
-                 to {}; if the key is permanently lost and the cluster still runs, remove the keyring and run \
+                 to {}, or run `castrum keys recovery-code --enter`; if the key is permanently lost and the cluster still runs, remove the keyring and run \
                  `castrum state recover` to create a new one",
                 key.display()
             ),
@@ -234,8 +234,8 @@ impl KeyringError {
                 "run `castrum apply` again to reissue the node's certificate"
             }
             Self::Missing { .. } => {
-                "restore the keyring from a backup, or run `castrum state recover` to create a new one; nodes \
-                 keep running without it"
+                "run `castrum state recover`, which fetches the keyring from the backup store or creates a new one; \
+                 nodes keep running without it"
             }
             Self::Truncated { .. } | Self::Altered { .. } | Self::NotAKeyring { .. } | Self::Keys(_) => {
                 "restore the keyring from a backup of the project directory; nodes keep running without it"

@@ -18,6 +18,7 @@ use super::contents::Contents;
 use super::encryption::{EncryptedFile, FileKind};
 use super::encryption_key::EncryptionKey;
 use super::storage::Storage;
+use super::unlock::add_to_key_file;
 use super::{Administrators, Keyring, KeyringError, PersonalKeys, Seeds, Unlock, backup_keys};
 use crate::store::KeyringPin;
 
@@ -264,6 +265,23 @@ impl KeyringFile {
     /// The passphrase or key file that unlocks the keyring.
     pub fn unlock(&self) -> &Unlock {
         &self.unlock
+    }
+
+    /// The line of the key file that opens the keyring. `None` if a passphrase or administrators protect it.
+    pub fn recovery_code(&self) -> Result<Option<Zeroizing<String>>, KeyringError> {
+        let key = self.load()?.1;
+        Ok(key.wrapped.is_none().then(|| key.line()))
+    }
+
+    /// Adds a [`Self::recovery_code`] to this machine's key file, and returns that file. `None` if the text is no such code.
+    pub fn save_recovery_code(&self, code: &str) -> Result<Option<&Path>, KeyringError> {
+        let Unlock::KeyFile(path) = &self.unlock else {
+            return Err(KeyringError::NeedsKeyFile { path: self.path().to_owned() });
+        };
+        let Some(key) = EncryptionKey::parse(&Zeroizing::new(code.trim().to_uppercase())) else {
+            return Ok(None);
+        };
+        add_to_key_file(path, &key).map(|()| Some(path.as_path()))
     }
 
     /// Whether this keyring's passphrase or key file opens the bytes of another keyring file.

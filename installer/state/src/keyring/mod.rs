@@ -49,7 +49,7 @@ pub use contents::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};
 pub use file::{KeyringFile, keyring_owner};
 pub use inputs::StoredInputs;
-pub use personal_keys::PersonalKeys;
+pub use personal_keys::{OwnSshKey, PersonalKeys};
 pub use rotation::{KeyInfo, KeyUse};
 pub use storage::{Storage, storage_of};
 pub use unlock::{Passphrase, Unlock};

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use super::KeyringError;
 use super::administrators::{AdministratorKey, Administrators};
 use super::encryption_key::EncryptionKey;
-use super::unlock::{Env, absolute_path, config_dir, read_private};
+use super::unlock::{Env, PASSPHRASE_ENV, PASSPHRASE_FILE_ENV, absolute_path, config_dir, read_private};
 
 /// The environment variable with the path of the private key. It replaces the default paths.
 pub(super) const KEY_FILE_ENV: &str = "CASTRUM_ADMIN_KEY_FILE";
@@ -76,9 +76,7 @@ impl PersonalKeys {
         if let Some(config) = config_dir(env) {
             files.extend([config.join("admin.key"), config.join("keys").join(cluster.as_str())]);
         }
-        if let Some(home) = absolute_path(env, "HOME") {
-            files.extend([home.join(".ssh/id_ed25519"), home.join(".ssh/id_rsa")]);
-        }
+        files.extend(ssh_key_files(env));
         files.retain(|file| file.exists());
         Self { files, passphrase, keyring_identity }
     }
@@ -170,6 +168,32 @@ impl PersonalKeys {
         }
         Err(wrong())
     }
+}
+
+/// The user's SSH key, at one of the paths at which [`PersonalKeys`] looks.
+pub struct OwnSshKey {
+    pub file: PathBuf,
+    pub public: AdministratorKey,
+    /// Whether the key can protect a new keyring. One with a passphrase would ask for it in every command, because
+    /// ssh-agent cannot decrypt. A user who has set the keyring's own passphrase has chosen that instead.
+    pub suits_keyring: bool,
+}
+
+impl OwnSshKey {
+    pub fn find(env: Env<'_>) -> Option<Self> {
+        let has_keyring_passphrase =
+            [PASSPHRASE_ENV, PASSPHRASE_FILE_ENV].into_iter().any(|name| env(name).is_some());
+        ssh_key_files(env).into_iter().find_map(|file| {
+            let key = read_keys(&file).ok()?.pop()?;
+            let is_plain = matches!(&key, StoredKey::Ssh(private) if !private.is_encrypted());
+            Some(Self { file, public: key.public()?, suits_keyring: is_plain && !has_keyring_passphrase })
+        })
+    }
+}
+
+fn ssh_key_files(env: Env<'_>) -> Vec<PathBuf> {
+    let home = absolute_path(env, "HOME");
+    home.map_or_default(|home| vec![home.join(".ssh/id_ed25519"), home.join(".ssh/id_rsa")])
 }
 
 impl StoredKey {

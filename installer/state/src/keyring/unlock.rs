@@ -173,16 +173,24 @@ impl Unlock {
     pub(super) fn new_key(&self) -> Result<EncryptionKey, KeyringError> {
         match self {
             Self::KeyFile(path) if path.exists() => {
-                let older = read_key_file(path)?;
-                parse_keys(path, &older)?;
                 let key = EncryptionKey::generate();
-                let text = Zeroizing::new([key.line().as_bytes(), older.as_slice()].concat());
-                write_key_file(path, &text, atomic::persist)?;
-                Ok(key)
+                add_to_key_file(path, &key).map(|()| key)
             }
             _ => self.initial_key(),
         }
     }
+}
+
+/// Saves `key` ahead of the file's other keys. Creates the file if it is missing.
+pub(super) fn add_to_key_file(path: &Path, key: &EncryptionKey) -> Result<(), KeyringError> {
+    let mut older = Zeroizing::new(Vec::new());
+    if path.exists() {
+        older = read_key_file(path)?;
+        parse_keys(path, &older)?;
+    }
+
+    let text = Zeroizing::new([key.line().as_bytes(), older.as_slice()].concat());
+    write_key_file(path, &text, atomic::persist)
 }
 
 /// The directory `castrum` in the user's configuration.

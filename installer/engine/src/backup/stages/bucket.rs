@@ -78,7 +78,8 @@ pub(crate) async fn former_cluster(context: &Context, preview: &Preview) -> Opti
 
     let (listing, store) = within(REQUIRED_TIMEOUT, list_default_store(context)).await.ok()?;
     let last = listing.backups.iter().rfind(|backup| backup.component().is_some())?;
-    Some(PlanFinding::FormerCluster { store, last_backup: last.name.clone() })
+    let is_refused = context.blueprint.backup.is_some() && !context.project.has_keyring().ok()?;
+    Some(PlanFinding::FormerCluster { store, last_backup: last.name.clone(), is_refused })
 }
 
 /// Must precede a run that gives the masters a new bucket or lets them encrypt with a new key. Without the keyring, their

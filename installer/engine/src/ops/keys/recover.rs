@@ -1,4 +1,5 @@
-//! Finds the cluster again after `.castrum/` was lost: fetches the state, and installs a new keyring on the nodes.
+//! Finds the cluster again after `.castrum/` was lost: fetches the state and the keyring. If no backup store has that, installs
+//! a new one on the nodes.
 //!
 //! ```text
 //! labels, agents' answers ──▶ findings ──▶ nothing to do
@@ -21,6 +22,7 @@ use castrum_planner::recover::{
 };
 use castrum_project::context::Context;
 use castrum_project::error::{Error, ErrorClass, WithClass as _};
+use castrum_project::files::cannot_write;
 use castrum_project::pin::pin_agent;
 use castrum_project::providers::ssh_options;
 use castrum_provider::{Fleet, NodeEndpoint};
@@ -37,6 +39,7 @@ use crate::access::environment::artifact_cache;
 use crate::access::fleet::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
+use crate::backup::recovery::try_fetch_keyring;
 use crate::backup::stages::bucket::update_keyring;
 use crate::change::administrators::writable_keyring;
 use crate::change::approve::approve;
@@ -58,7 +61,7 @@ struct Discovery<'a> {
 /// Replaces missing or stale state with the masters' copy, and re-enrolls the nodes that trust a lost keyring. `None` if no
 /// node needs that.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
-    let mut discovery = Discovery::begin(context, frontend).await?;
+    let mut discovery = Discovery::with_stored_keyring(context, frontend).await?;
     let Preview { desired, observed, .. } = &discovery.preview;
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
@@ -112,6 +115,34 @@ fn ambiguity_error(findings: &[Finding]) -> Error {
 }
 
 impl<'a> Discovery<'a> {
+    /// Begins with the keyring of the backup store, if the project has none and the nodes still trust that one.
+    async fn with_stored_keyring(context: &'a Context, frontend: &dyn Frontend) -> Result<Self, Error> {
+        let project = &context.project;
+        let may_fetch = context.has_machines() && project.remote().is_none() && !project.has_keyring()?;
+        let mut has_fetched = false;
+        if may_fetch && frontend.is_dry_run() {
+            frontend.note(
+                "If the backup store has the keyring, that is fetched instead of creating a new one.\n",
+            );
+        } else if may_fetch {
+            let _operation = Operation::begin(context, frontend, "state recover")?;
+            has_fetched = try_fetch_keyring(context, frontend).await?;
+        }
+
+        let discovery = Box::pin(Self::begin(context, frontend)).await?;
+        let Preview { desired, observed, .. } = &discovery.preview;
+        if !has_fetched || old_ca_nodes(desired, observed, &discovery.responses).reachable.is_empty() {
+            return Ok(discovery);
+        }
+
+        // The nodes must not return to keys that a rotation has revoked.
+        frontend.note("warning: the nodes do not trust the fetched keyring, so it is discarded\n");
+        let keyring = project.keyring(&discovery.record.pins.cluster_id)?;
+        drop(discovery);
+        std::fs::remove_file(keyring.path()).map_err(|error| cannot_write(keyring.path(), &error))?;
+        Box::pin(Self::begin(context, frontend)).await
+    }
+
     async fn begin(context: &'a Context, frontend: &dyn Frontend) -> Result<Self, Error> {
         let record = context.existing_record()?;
         let preview = preview(context, frontend, Some(record.clone())).await?;

@@ -1,0 +1,103 @@
+//! Nothing is lost or run twice.
+
+use serde_json::{Value, json};
+
+use crate::kubernetes::apply;
+use crate::kubernetes::workloads::{SYSTEM_IMAGE, job, push_image, start_pod, web_pod};
+use crate::world::{APPLY_TIMEOUT, Scenario, TestCluster, scenario};
+
+pub const SCENARIOS: &[Scenario] = &[
+    scenario("trash", &deleted_claim_returns_from_the_trash),
+    scenario("job and static volume", &rollback_runs_no_job_and_uninstall_removes_the_volume),
+    scenario("restored image", &restored_image_outlives_the_next_deletion),
+];
+
+fn claim(name: &str) -> Value {
+    let spec = json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": name }, "spec": spec })
+}
+
+fn deleted_claim_returns_from_the_trash(world: &TestCluster) {
+    let mut pod = web_pod("default", "trash", "");
+    pod["spec"]["volumes"] = json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "trash" } }]);
+    pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+    let run = |script: &str| {
+        world.apply_object(&claim("trash"));
+        start_pod(world, &pod);
+        let output = world.kubectl(&["exec", "trash", "--", "sh", "-ec", script]);
+
+        let volume = world.kubectl_line("get pvc/trash --output=jsonpath={.spec.volumeName}");
+        world.kubectl_line("delete pod/trash pvc/trash");
+        world.await_kubectl(&["get", "pv", "--output=name"], |names| !names.contains(&volume));
+        output
+    };
+    let is_listed = || world.run_ok(&["volume", "list"]).stdout.contains("default/trash");
+
+    run("echo kept >/data/file");
+    assert!(is_listed(), "the trash lacks the claim");
+
+    world.run_ok(&["volume", "undelete", "default/trash"]);
+    assert_eq!(run("busybox cat /data/file; busybox rm /data/file"), "kept\n");
+    assert!(!is_listed(), "the trash keeps an empty volume");
+}
+
+fn rollback_runs_no_job_and_uninstall_removes_the_volume(world: &TestCluster) {
+    let volume = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolume",
+        "metadata": { "name": "static" },
+        "spec": {
+            "capacity": { "storage": "1Mi" },
+            "accessModes": ["ReadWriteOnce"],
+            "storageClassName": "manual",
+            "hostPath": { "path": "/srv/static" },
+        },
+    });
+    let mut bound = claim("static");
+    bound["metadata"]["annotations"] = json!({ "castrum.internal/backup": "skip" });
+    bound["spec"]["storageClassName"] = "manual".into();
+    bound["spec"]["volumeName"] = "static".into();
+    let declare = |name: &str, script: &str| {
+        let job = job(name, SYSTEM_IMAGE, script);
+        world.write("static.yaml", &format!("{volume}\n---\n{bound}\n---\n{job}\n"));
+    };
+    let first_run = || world.kubectl_line("get job/seed-1 --output=jsonpath={.metadata.uid}");
+
+    declare("seed-1", "true");
+    world.set("software.static", json!({ "manifests": "static.yaml", "timeout": "1m" }));
+    apply(world);
+    let before = first_run();
+
+    declare("seed-2", "false");
+    let failed = world.start(&["apply", "--yes"]).wait(APPLY_TIMEOUT);
+    let after = first_run();
+
+    world.remove("software.static");
+    world.run_ok(&["apply", "--yes", "--delete-volumes", "--allow-data-loss"]);
+    assert!(failed.code != 0 && failed.stderr.contains("rolled back"), "{}", failed.tail());
+    assert_eq!(after, before, "the rollback ran the finished Job again");
+    world.await_kubectl(&["get", "pv,pvc,jobs", "--output=name"], |names| {
+        !names.contains("/static") && !names.contains("/seed-")
+    });
+}
+
+fn restored_image_outlives_the_next_deletion(world: &TestCluster) {
+    let delete = |image: &str| world.run_ok(&["image", "delete", image, "--yes"]);
+    push_image(world);
+    let created = world.run_ok(&["backup", "create", "-o", "json"]).stdout;
+    let created: Value = serde_json::from_str(&created).expect("JSON");
+    let mut names =
+        created["items"].as_array().expect("a list").iter().filter_map(|item| item["name"].as_str());
+    let backup = names.find(|name| name.starts_with("images-")).expect("a backup of the images");
+
+    delete("team/test:1");
+    world.run_ok(&["backup", "restore", backup, "--yes"]);
+    world.run_ok(&["image", "push", "image.tar", "team/other:1"]);
+    delete("team/other:1");
+
+    let link =
+        "/var/lib/castrum/registry/docker/registry/v2/repositories/team/test/_manifests/tags/1/current/link";
+    assert!(world.exec("masters-1", &format!("cat {link}")).starts_with("sha256:"));
+    assert!(world.run_ok(&["image", "list"]).stdout.contains("team/test"));
+    delete("team/test:1");
+}
