@@ -64,7 +64,7 @@ fn rollback_runs_no_job_and_uninstall_removes_the_volume(world: &TestCluster) {
     let first_run = || world.kubectl_line("get job/seed-1 --output=jsonpath={.metadata.uid}");
 
     declare("seed-1", "true");
-    world.set("software.static", json!({ "manifests": "static.yaml", "timeout": "1m" }));
+    world.set("software.static", json!({ "manifests": "./static.yaml", "timeout": "1m" }));
     apply(world);
     let before = first_run();
 

@@ -47,6 +47,7 @@ impl Push {
     }
 
     /// Covers this push and the earlier ones of its tag.
+    #[must_use]
     pub fn tombstone(&self) -> Self {
         Self { repository: format!("{TOMBSTONE_PREFIX}{}", self.repository), ..self.clone() }
     }
