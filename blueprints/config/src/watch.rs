@@ -28,6 +28,8 @@ pub struct WatchPolicy {
     pub max_unhealthy_percent: u64,
     /// `restoreVolumes.maxBackupAge`. `None` permits no restore.
     pub max_backup_age_seconds: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skips_patches: bool,
     /// The former name of `maintenance`. Read it through [`crate::blueprint::Blueprint::maintenance_window`].
     pub os_updates: Option<MaintenanceWindow>,
     pub on_masters: Option<OnMasters>,

@@ -8,7 +8,9 @@ use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use castrum_model::names::Digest;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
 
 const BLUEPRINT: &str = concat!(
     "\
@@ -45,9 +47,11 @@ impl Project {
     }
 
     #[track_caller]
-    fn run(&self, command: &str, expected_code: i32) {
+    fn run(&self, command: &str, expected_code: i32) -> String {
         let output = program::castrum(self.0.path(), &command.split(' ').collect::<Vec<_>>());
-        assert_eq!(output.status.code(), Some(expected_code), "{}", String::from_utf8_lossy(&output.stderr));
+        let text = String::from_utf8_lossy_owned([output.stdout, output.stderr].concat());
+        assert_eq!(output.status.code(), Some(expected_code), "{text}");
+        text
     }
 
     fn read(&self, file: &str) -> String {
@@ -71,6 +75,7 @@ impl Project {
         let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
         command.args(["watch", "--interval", "1s"]).current_dir(self.0.path());
         command.env_clear().env("HOME", self.0.path()).env("PATH", "/usr/bin:/bin").stderr(log);
+        command.env("CASTRUM_SIGSTORE_ROOT", self.0.path().join("trusted.pem"));
         let mut running = Running(command.spawn().expect("castrum runs"));
         let started = Instant::now();
         while !self.read("log").contains(expected) {
@@ -229,4 +234,135 @@ fn watch_rejects_options_that_it_would_ignore() {
     {
         project.run(command, 64);
     }
+}
+
+const SIGN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/scripts/sign-release.sh");
+const KUBERNETES_PROGRAMS: [&str; 6] =
+    ["kube-apiserver", "kube-controller-manager", "kube-proxy", "kube-scheduler", "kubectl", "kubelet"];
+
+impl Project {
+    /// Applies `version` of Kubernetes, from a mirror that has the release `newest`. The maintenance window is always open.
+    fn with_kubernetes(version: &str, newest: &str, settings: &Value) -> Self {
+        let project = Self(tempfile::tempdir().expect("a directory"));
+        let mirror = format!("file://{}/mirror", project.0.path().display());
+        let blueprint = json!({
+            "apiVersion": "castrum/v1",
+            "name": "small",
+            "sites": { "here": { "provider": "sim", "settings": settings } },
+            "groups": { "masters": { "role": "master", "count": 1, "schedulable": true } },
+            "stack": { "version": version, "mirrors": { "kubernetes": mirror } },
+            "maintenance": { "schedule": "0 * * * *", "duration": "1h" },
+        });
+        project.write("cluster.yaml", &format!("{blueprint:#}"));
+
+        project.publish(newest, None);
+        project.run("apply --yes", 0);
+        project
+    }
+
+    /// Adds a release of Kubernetes to the mirror. `watch` accepts the authority `trusted`.
+    fn publish(&self, version: &str, authority: Option<&str>) {
+        let dir = format!("mirror/v{version}/bin/linux/amd64");
+        fs::create_dir_all(self.0.path().join(&dir)).expect("a directory");
+        for name in KUBERNETES_PROGRAMS {
+            let path = format!("{dir}/{name}");
+            self.write(&path, &path);
+            self.write(&format!("{path}.sha256"), Digest::of(path.as_bytes()).as_str());
+
+            let Some(authority) = authority else { continue };
+            let signer =
+                ["krel-staging@k8s-releng-prod.iam.gserviceaccount.com", "https://accounts.google.com"];
+            let signed =
+                Command::new(SIGN).arg(authority).args(signer).arg(path).current_dir(self.0.path()).status();
+            assert!(signed.expect("the script runs").success());
+        }
+
+        let (minor, _) = version.rsplit_once('.').expect("a patch release");
+        self.write(&format!("mirror/stable-{minor}.txt"), &format!("v{version}"));
+    }
+
+    fn applied_pins(&self) -> Value {
+        serde_json::from_str::<Value>(&self.read(".castrum/state.json")).expect("JSON")["pins"].take()
+    }
+
+    #[track_caller]
+    fn assert_version(&self, version: &str) {
+        assert_eq!(self.applied_pins()["stack"]["version"], version);
+    }
+}
+
+#[test]
+fn patch_release_arrives_and_an_older_lock_file_catches_up_instead_of_undoing_it() {
+    let project = Project::with_kubernetes("1.36", "1.36.1", &json!({}));
+    let first_lock_file = project.read("castrum.lock");
+    project.publish("1.37.0", Some("trusted"));
+    project.publish("1.36.2", Some("trusted"));
+
+    project.watch_until("kubernetes-server 1.36.2 in the stack");
+    project.assert_version("1.36.2");
+    assert_eq!(project.read("castrum.lock"), first_lock_file);
+
+    for command in ["upgrade --yes", "apply --yes"] {
+        project.write("castrum.lock", &first_lock_file);
+        let plan = project.run("plan --detailed-exitcode", 0);
+        assert!(plan.contains("`watch` has rolled out patch releases"), "{plan}");
+
+        project.run(command, 0);
+        project.assert_version("1.36.2");
+        assert!(project.read("castrum.lock").contains("v1.36.2/bin"), "{command}");
+        assert!(!project.run("plan", 0).contains("`watch` has rolled out"), "{command}");
+    }
+
+    project.run("rollback --yes", 0);
+    assert_eq!(project.watch_until(""), "");
+    project.assert_version("1.36.1");
+}
+
+#[test]
+fn bad_patch_release_is_rolled_back_and_only_a_later_one_is_tried() {
+    let other = Project::with_kubernetes("1.37", "1.37.2", &json!({}));
+    let bad = other.applied_pins()["components"]["kube-scheduler"]["bundle"]["digest"].take();
+    let settings = json!({ "components": { "kube-scheduler": { "breaksWith": [bad] } } });
+    let project = Project::with_kubernetes("1.37", "1.37.1", &settings);
+    project.publish("1.37.2", Some("trusted"));
+
+    let output = project.watch_until("alert patch-failed firing");
+    assert!(output.contains("rolled back kubernetes-client 1.37.2"), "{output}");
+    project.assert_version("1.37.1");
+    project.run("plan --detailed-exitcode", 0);
+
+    let journal = project.read(".castrum/journal.jsonl");
+    project.watch_until("has failed and is rolled back");
+    assert_eq!(project.read(".castrum/journal.jsonl"), journal);
+
+    project.publish("1.37.3", Some("trusted"));
+    project.watch_until("alert patch-failed resolved");
+    project.assert_version("1.37.3");
+}
+
+#[test]
+fn watch_installs_no_unsigned_or_forged_release_and_none_against_the_blueprint() {
+    let project = Project::with_kubernetes("1.37", "1.37.1", &json!({}));
+    // This creates the authority.
+    project.publish("1.36.1", Some("trusted"));
+    for (authority, alert) in [(None, "the mirror has no signature"), (Some("other"), "not from Sigstore")] {
+        project.publish("1.37.2", authority);
+        project.watch_until(alert);
+        project.assert_version("1.37.1");
+    }
+    assert!(project.run("upgrade --yes", 11).contains("rejected"));
+
+    project.publish("1.37.2", Some("trusted"));
+    project.write(
+        "cluster.yaml",
+        &project.read("cluster.yaml").replacen('{', r#"{ "watch": { "patches": false },"#, 1),
+    );
+    project.run("apply --yes", 0);
+    assert_eq!(project.watch_until(""), "");
+    project.assert_version("1.37.1");
+
+    let fixed = Project::with_kubernetes("1.37.1", "1.37.1", &json!({}));
+    fixed.publish("1.37.2", Some("trusted"));
+    assert_eq!(fixed.watch_until(""), "");
+    fixed.assert_version("1.37.1");
 }

@@ -312,6 +312,7 @@ fn masters_reboot_themselves(cloud: &BootedCloud) {
     let undrained = database();
 
     world.set("maintenance.schedule", json!("* * * * *"));
+    world.set("watch.patches", json!(false));
     apply(world);
     await_watch(cloud, "three reboots", || {
         MASTERS.map(boot_id).iter().zip(&before).all(|(now, before)| now.is_some() && now != before)

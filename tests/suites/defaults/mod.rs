@@ -5,6 +5,7 @@ mod alerts;
 mod exposure;
 mod loss;
 mod os_updates;
+mod patches;
 mod text;
 
 use serde_json::json;
@@ -23,6 +24,7 @@ fn defaults_are_right_and_safe() {
         alerts::SCENARIOS,
         exposure::SCENARIOS,
         loss::SCENARIOS,
+        patches::SCENARIOS,
         text::SCENARIOS,
         &[teardown("destroy", &TestCluster::destroy_ok)],
     ];

@@ -320,6 +320,7 @@ fn read_watch(watch: View<'_>) -> WatchPolicy {
         max_replacements_per_day: watch.number("maxReplacementsPerDay").unwrap_or(0),
         max_unhealthy_percent: watch.read("maxUnhealthy", percentage).unwrap_or(0),
         max_backup_age_seconds: watch.record("restoreVolumes").read("maxBackupAge", age_seconds),
+        skips_patches: !watch.is_true("patches"),
         os_updates: read_window(watch.record("osUpdates")),
         on_masters: on_masters.node.map(|_| OnMasters { credentials }),
     }

@@ -446,6 +446,7 @@ backup: { to: s3://safe, keep: { last: 9 } }
             "groups:",
             "watch: { restoreVolumes: { maxBackupAge: 2d } }\ngroups:",
         ),
+        ("watch.patches", "groups:", "watch: { patches: false }\ngroups:"),
         ("watch.osUpdates.schedule", "groups:", "watch: { osUpdates: { schedule: '@daily' } }\ngroups:"),
         (
             "watch.osUpdates.duration",

@@ -86,6 +86,9 @@ pub(super) fn policy_values(blueprint: &Blueprint) -> Fields {
         let length = duration(window.duration_seconds.into());
         values.extend(fields(&json!({ "maintenance": { "schedule": window.schedule, "duration": length } })));
     }
+    if policy.skips_patches {
+        values.extend(fields(&json!({ "patches": false })));
+    }
     for (name, autoscale) in scaled {
         values.extend(fields(&json!({ "autoscale": { name.as_str(): autoscale } })));
     }

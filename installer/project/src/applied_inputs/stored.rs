@@ -392,6 +392,8 @@ struct WatchPolicy {
     max_replacements_per_day: u32,
     max_unhealthy_percent: u64,
     max_backup_age_seconds: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    skips_patches: bool,
     #[serde_as(as = "Option<MaintenanceWindow>")]
     os_updates: Option<maintenance::MaintenanceWindow>,
     #[serde_as(as = "Option<OnMasters>")]

@@ -7,7 +7,7 @@ pub(super) const MAINTENANCE_FIELD: Field = Field {
     key: "maintenance",
     shape: Shape::Record(&WINDOW),
     presence: Presence::Optional("no node reboots by itself, and a pending reboot raises an alert"),
-    description: "The window in which nodes reboot for their security updates, one at a time.",
+    description: "The window in which nodes reboot for their security updates, one at a time, and `watch` installs patch releases.",
     example: "{ schedule: \"0 4 * * SAT\" }",
 };
 

@@ -54,6 +54,13 @@ static WATCH: Record = Record {
             example: "{ maxBackupAge: 2d }",
         },
         Field {
+            key: "patches",
+            shape: Shape::Boolean,
+            presence: Presence::Default("true"),
+            description: "Whether patch releases are installed in the `maintenance` window. Otherwise, an alert reports them.",
+            example: "false",
+        },
+        Field {
             key: "osUpdates",
             shape: Shape::Record(&WINDOW),
             presence: Presence::Optional("`maintenance` names the window"),

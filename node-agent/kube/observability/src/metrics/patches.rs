@@ -27,6 +27,7 @@ use super::label_value;
 
 const INTERVAL: Duration = Duration::from_hours(24);
 const RETRY_INTERVAL: Duration = Duration::from_hours(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// Applies to a response, to the decoder's memory and to the decoded list. Debian's has a few megabytes.
 const MAX_BYTES: u64 = 128 << 20;
@@ -94,7 +95,8 @@ async fn check(sources: &PatchSources, available: &mut BTreeSet<String>) -> bool
 
 /// `None` if the file does not exist. Errors omit the URL, which may hold a token.
 async fn download(url: &str) -> Result<Option<Vec<u8>>> {
-    let client = reqwest::Client::builder().timeout(REQUEST_TIMEOUT).build()?;
+    let client =
+        reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT).build()?;
     let mut response = client.get(url).send().await.map_err(reqwest::Error::without_url)?;
     let status = response.status();
     if matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE) {

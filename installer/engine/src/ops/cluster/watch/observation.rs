@@ -92,7 +92,8 @@ pub(super) fn plan_facts(nodes: Vec<WatchedNode>, preview: &Preview, plan: &Plan
 
 /// A minor upgrade that is not committed must keep the target of its rollback.
 fn patch_window<'a>(blueprint: &'a Blueprint, record: &ClusterRecord) -> Option<&'a MaintenanceWindow> {
-    let is_exempt = blueprint.is_offline() || record.pins.emulated_version().is_some();
+    let is_exempt =
+        blueprint.watch.skips_patches || blueprint.is_offline() || record.pins.emulated_version().is_some();
     if is_exempt { None } else { blueprint.maintenance_window() }
 }
 
