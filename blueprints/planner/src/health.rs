@@ -4,10 +4,12 @@
 //! |---|---|
 //! | nodes | each machine runs, its node agent reports and has applied its manifest, and its Node is Ready without pressure |
 //! | platform | the Kubernetes API answers, and every component passes its checks on every reachable node |
-//! | releases | each release is deployed, has all its objects and replicas, and its workloads are ready |
+//! | releases | each release is deployed, has all its objects and replicas, and its objects do their work |
+//! | backups | the masters report no backup as failed, overdue or unusable |
 //!
-//! A cordon or a drain is no problem in any layer.
+//! A cordon or a drain is no problem in any layer. A layer that cannot be observed is unknown.
 
+mod backups;
 mod causes;
 mod crash_loops;
 mod diagnosis;
@@ -20,6 +22,7 @@ use castrum_model::names::{NodeName, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+pub use backups::{BackupFault, ObservedBackups};
 pub use causes::RootCause;
 pub use crash_loops::{CrashLoop, crash_loops};
 pub use diagnosis::{Cause, Diagnosis};
@@ -66,7 +69,7 @@ pub struct KubernetesNode {
 }
 
 /// The health of a cluster at one moment.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ClusterHealth {
     /// Every declared node.
     pub nodes: BTreeMap<NodeName, NodeHealth>,
@@ -74,13 +77,15 @@ pub struct ClusterHealth {
     pub api_error: Option<String>,
     /// Every release, with its problems.
     pub releases: BTreeMap<String, Vec<ReleaseProblem>>,
+    /// [`Self::new`] skips them, because no change depends on them.
+    pub backups: ObservedBackups,
 }
 
 impl ClusterHealth {
     pub fn new(desired: &Desired, observed: &Observed, api: &ObservedApi, now: Timestamp) -> Self {
         let nodes = node::of_all(desired, observed, now);
         let releases = api.releases().iter().map(|release| (release.name.clone(), release.problems()));
-        let mut health = Self { nodes, api_error: None, releases: releases.collect() };
+        let mut health = Self { nodes, releases: releases.collect(), ..Self::default() };
         match api {
             ObservedApi::Skipped => {}
             ObservedApi::Failed(error) => health.api_error = Some(error.clone()),
@@ -102,6 +107,11 @@ impl ClusterHealth {
         }
     }
 
+    /// Whether no node reports, but some may be running. A silent API then proves nothing.
+    pub fn is_unobserved(&self) -> bool {
+        self.nodes.values().all(NodeHealth::is_down) && self.nodes.values().any(NodeHealth::is_unknown)
+    }
+
     /// Lists the problems of each layer.
     pub fn report(&self) -> HealthReport<'_> {
         let nodes = self.nodes.iter().flat_map(|(name, health)| {
@@ -110,17 +120,34 @@ impl ClusterHealth {
         let components = self.nodes.iter().flat_map(|(name, health)| {
             health.components.iter().map(|problem| Finding::new(name.as_str(), Problem::Component(problem)))
         });
-        let api_problem = self.api_error.as_deref().map(|error| Problem::ApiUnavailable { error });
-        let api = api_problem.map(|problem| Finding::new("Kubernetes API", problem));
+        let api_error = if self.is_unobserved() { None } else { self.api_error.as_deref() };
+        let api = api_error.map(|error| Finding::new("Kubernetes API", Problem::ApiUnavailable { error }));
         let releases = self.releases.iter().flat_map(|(name, problems)| {
             problems.iter().map(|problem| Finding::new(name, Problem::Release(problem)))
         });
+        let backups =
+            self.backups.faults().iter().map(|fault| Finding::new(&fault.subject, Problem::Backup(fault)));
 
-        let nodes = LayerHealth::new(nodes, true);
-        let platform = LayerHealth::new(components.chain(api), !self.nodes.values().all(NodeHealth::is_down));
-        let releases = LayerHealth::new(releases, self.api_error.is_none());
-        let healthy = [&nodes, &platform, &releases].iter().all(|layer| layer.state == HealthState::Healthy);
-        HealthReport { healthy, nodes, platform, releases }
+        let mut nodes = LayerHealth::new(nodes, true);
+        let mut with_problems = self.nodes.values().filter(|node| !node.problems.is_empty());
+        if !nodes.problems.is_empty() && with_problems.all(NodeHealth::is_unknown) {
+            nodes.state = HealthState::Unknown;
+        }
+        let backups = match self.backups {
+            ObservedBackups::Skipped => None,
+            ObservedBackups::Unknown => Some(LayerHealth::new(backups, false)),
+            ObservedBackups::Answered(_) => Some(LayerHealth::new(backups, true)),
+        };
+
+        let mut report = HealthReport {
+            healthy: false,
+            nodes,
+            platform: LayerHealth::new(components.chain(api), !self.nodes.values().all(NodeHealth::is_down)),
+            releases: LayerHealth::new(releases, self.api_error.is_none()),
+            backups,
+        };
+        report.healthy = report.state() == HealthState::Healthy;
+        report
     }
 }
 
@@ -131,9 +158,30 @@ pub struct HealthReport<'a> {
     pub nodes: LayerHealth<'a>,
     pub platform: LayerHealth<'a>,
     pub releases: LayerHealth<'a>,
+    /// Absent if the cluster has no backups to take.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<LayerHealth<'a>>,
 }
 
-/// The health of the nodes, the platform or the releases.
+impl<'a> HealthReport<'a> {
+    /// The layers with their names, the lowest first.
+    pub fn layers(&self) -> Vec<(&'static str, &LayerHealth<'a>)> {
+        let mut layers =
+            vec![("nodes", &self.nodes), ("platform", &self.platform), ("releases", &self.releases)];
+        layers.extend(self.backups.as_ref().map(|layer| ("backups", layer)));
+        layers
+    }
+
+    /// The worst state of any layer.
+    pub fn state(&self) -> HealthState {
+        let states: Vec<_> = self.layers().iter().map(|(_, layer)| layer.state).collect();
+        let worst =
+            [HealthState::Unhealthy, HealthState::Unknown].into_iter().find(|state| states.contains(state));
+        worst.unwrap_or(HealthState::Healthy)
+    }
+}
+
+/// The health of the nodes, the platform, the releases or the backups.
 #[derive(Debug, Serialize, JsonSchema)]
 pub struct LayerHealth<'a> {
     pub state: HealthState,
@@ -167,7 +215,7 @@ pub enum HealthState {
 #[derive(Debug, Serialize, JsonSchema, derive_more::Display)]
 #[display("{subject}: {text}")]
 pub struct Finding<'a> {
-    /// The name of the node or the release.
+    /// The name of the node or the release, or the subject of the backup.
     pub subject: &'a str,
     /// The problem, for people.
     pub text: String,
@@ -186,6 +234,8 @@ enum Problem<'a> {
     Node(&'a NodeProblem),
     #[serde(untagged)]
     Release(&'a ReleaseProblem),
+    #[serde(untagged)]
+    Backup(&'a BackupFault),
 }
 
 impl<'a> Finding<'a> {

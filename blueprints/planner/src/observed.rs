@@ -30,6 +30,8 @@ pub struct Observed {
     pub resources: BTreeMap<ResourcePath, ObservedResource>,
     /// The sites and resource kinds that could not be observed.
     pub unobserved: Vec<UnobservedSite>,
+    /// Whether no node could be asked for its status, because the project has no keyring.
+    pub lacks_keyring: bool,
     /// When the run began to listen for heartbeats. A node that was unreachable before may still reconnect.
     /// `None` for a one-time observation.
     pub listening_since: Option<Timestamp>,

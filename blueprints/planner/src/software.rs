@@ -148,6 +148,12 @@ pub struct ObservedRelease {
     #[serde(skip)]
     pub edits: ManualEdits,
     pub faults: Vec<WorkloadFault>,
+    /// The objects whose work is not due yet, such as a scheduled job before its first run. They are healthy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<WorkloadFault>,
+    /// Describes the rollback of the last change, until an `apply` finds the release as the blueprint declares it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rolled_back: Option<String>,
     /// Why some objects could not be looked up, for example because their conversion webhook is down.
     pub unreadable: Option<String>,
     pub volumes: Vec<ClaimName>,
@@ -204,7 +210,7 @@ pub struct ScaledDown {
 }
 
 /// A workload that lacks ready pods, or has one that keeps crashing, or another object that is not ready.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WorkloadFault {
     pub workload: WorkloadId,
     /// The state of its newest failing pod, or else its number of ready pods. For another object, the cause.
@@ -214,6 +220,9 @@ pub struct WorkloadFault {
     /// The kind as kubectl accepts it, such as `widget.example.org`. `None` for a fault of pods.
     #[serde(skip)]
     pub qualified_kind: Option<String>,
+    /// Whether it concerns work that goes on after a deployment: scheduled runs, or the order of a certificate.
+    #[serde(skip)]
+    pub is_background: bool,
 }
 
 impl WorkloadFault {

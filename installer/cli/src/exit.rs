@@ -1,5 +1,6 @@
 //! Exit codes, and the error message of a failed command. The code of a failure is the number of its [`ErrorClass`].
 
+use castrum_planner::health::{HealthReport, HealthState};
 use castrum_project::error::{Error, ErrorClass};
 use castrum_state::text::clean_lines;
 use itertools::Itertools;
@@ -14,6 +15,22 @@ use crate::view::style;
 pub const SUCCESS: u8 = 0;
 /// With `--detailed-exitcode` or `fmt --check`: the command worked, and there are changes to make.
 pub const DIFFERENCES: u8 = 2;
+
+/// The code of every form of `status`. What could not be observed is not broken.
+pub fn of_status(has_broken_platform: bool, has_broken_software: bool) -> u8 {
+    if has_broken_platform {
+        ErrorClass::Platform.code()
+    } else if has_broken_software {
+        ErrorClass::Software.code()
+    } else {
+        SUCCESS
+    }
+}
+
+pub fn of_health(report: &HealthReport<'_>) -> u8 {
+    let has_broken_platform = [report.nodes.state, report.platform.state].contains(&HealthState::Unhealthy);
+    of_status(has_broken_platform, report.state() == HealthState::Unhealthy)
+}
 
 /// Prints `error` and returns its exit code.
 pub fn fail(error: &Error, global: &Global) -> u8 {

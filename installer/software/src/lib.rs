@@ -84,7 +84,8 @@ pub trait Installer {
     /// All releases, including those of other owners.
     async fn observe(&self) -> Result<Vec<ObservedRelease>, Error>;
 
-    /// Like [`Self::observe`], but also compares the objects of Castrum's releases with their manifests.
+    /// Like [`Self::observe`], but for a plan: compares the objects of Castrum's releases with their manifests, and
+    /// judges only their workloads.
     async fn observe_with_edits(&self) -> Result<Vec<ObservedRelease>, Error> {
         self.observe().await
     }
@@ -102,6 +103,11 @@ pub trait Installer {
 
     /// The effects of [`Self::uninstall`], except for the deletion of `change.volumes`.
     async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error>;
+
+    /// Ends [`ObservedRelease::rolled_back`] for all but the `releases` that still differ from the blueprint.
+    async fn retain_rollbacks(&self, _releases: &[&str]) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// Whether the installed release has an admission webhook.
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error>;

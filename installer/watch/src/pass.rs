@@ -193,9 +193,9 @@ mod tests {
         let down = NodeHealth { agent: AgentReachability::Unreachable, ..node.clone() };
         let mut health = ClusterHealth {
             nodes: [("nodes-1".parse().unwrap(), node), ("nodes-2".parse().unwrap(), down)].into(),
-            api_error: None,
             releases: [("db".to_owned(), vec![ReleaseProblem::Failed]), ("shop".to_owned(), Vec::new())]
                 .into(),
+            ..ClusterHealth::default()
         };
         let mut memory = Memory::default();
         let mut pass = |health: &ClusterHealth| -> Vec<_> {

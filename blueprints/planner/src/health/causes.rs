@@ -1,6 +1,6 @@
 //! Reduces the problems of a cluster to their root causes, each with a next command.
 //!
-//! The analysis follows the boot order: nodes, components, Node objects, the API, releases. A problem is a root cause
+//! The analysis follows the boot order: nodes, components, Node objects, the API, releases, backups. A problem is a root cause
 //! only if nothing that it depends on has one.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ const STORE_COMMANDS: [&str; 2] = ["castrum backup list", "castrum etcd recover"
 /// A problem that no other problem explains. With several nodes, the texts are those of the first.
 #[derive(Debug, Clone, Default, Serialize, JsonSchema)]
 pub struct RootCause {
-    /// A component, a release or the API. Null if the nodes themselves are at fault.
+    /// A component, a release, a backup or the API. Null if the nodes themselves are at fault.
     pub subject: Option<String>,
     pub nodes: Vec<NodeName>,
     pub text: String,
@@ -79,6 +79,10 @@ impl ClusterHealth {
         }
         analysis.examine_remaining_problems(&mut found);
         analysis.examine_api(&mut found);
+        found.causes.extend(self.backups.faults().iter().map(|fault| RootCause {
+            subject: Some(format!("backup of {}", fault.subject)),
+            ..RootCause::new(&fault.message, "castrum backup list")
+        }));
 
         let ranked = found.causes.into_iter().enumerate().sorted_by_key(|(index, cause)| {
             let is_listed_agent =
@@ -156,7 +160,8 @@ impl<'a> Analysis<'a> {
 
         for (name, node) in self.health.nodes.iter().sorted_by_key(|(name, _)| !self.is_master(name)) {
             // Agents report through the masters.
-            let cannot_report = are_masters_silent && !self.is_master(name) && !node.is_stopped();
+            let has_own_cause = node.is_stopped() || node.is_unknown();
+            let cannot_report = are_masters_silent && !self.is_master(name) && !has_own_cause;
             if cannot_report && !found.causes.is_empty() {
                 found.attribute_node(0, name);
             } else if let Some(cause) = self.node_fault(name).or_else(|| self.reboot(name)) {
@@ -173,6 +178,10 @@ impl<'a> Analysis<'a> {
     /// The fault that keeps the whole node from working.
     fn node_fault(&self, name: &NodeName) -> Option<RootCause> {
         let node = &self.health.nodes[name];
+        if node.is_unknown() && node.is_down() {
+            return Some(self.node_cause(name, node.problems.first()?));
+        }
+
         let is_relevant = |cause: Cause| match cause {
             Cause::NotProbed => false,
             Cause::SshFailed => node.is_down(),
@@ -230,6 +239,7 @@ impl<'a> Analysis<'a> {
             NodeProblem::RolledBack { .. } | NodeProblem::ManifestPending => {
                 format!("castrum run waits {name}")
             }
+            NodeProblem::NoKeyring => "castrum state recover".to_owned(),
             NodeProblem::BrokenPath(_) => "castrum get firewall".to_owned(),
             NodeProblem::Condition { .. } | NodeProblem::NotRegistered => {
                 format!("castrum node logs {name} kubelet")
@@ -364,7 +374,9 @@ impl<'a> Analysis<'a> {
 
     fn examine_api(&self, found: &mut Findings<'a>) {
         let api_server = KubernetesComponent::KubeApiserver.name();
-        if let Some(error) = &self.health.api_error {
+        if let Some(error) = &self.health.api_error
+            && !self.health.is_unobserved()
+        {
             if let Some(&index) = found.outages.get(&api_server) {
                 found.causes[index].affects_api = true;
             } else {
@@ -379,6 +391,7 @@ impl<'a> Analysis<'a> {
             let Some(problem) = problems.first() else { continue };
             if let Some((_, &index)) = broken_worker
                 && problem.may_pass()
+                && problem.fails_run(true)
             {
                 found.causes[index].affected_releases.push(name.clone());
                 continue;
@@ -389,6 +402,8 @@ impl<'a> Analysis<'a> {
                     fault.describe_command().unwrap_or_else(|| EVENTS.to_owned())
                 }
                 ReleaseProblem::Unreadable { .. } => EVENTS.to_owned(),
+                // With the same blueprint, `apply` would repeat the failure.
+                ReleaseProblem::RolledBack { .. } => "castrum plan".to_owned(),
                 _ => APPLY.to_owned(),
             };
             let subject = Some(format!("release {name}"));

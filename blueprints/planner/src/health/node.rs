@@ -34,6 +34,15 @@ impl NodeHealth {
         self.problems.is_empty() && self.components.is_empty()
     }
 
+    /// Whether the node could not be observed, and nothing is known to be wrong with it.
+    pub fn is_unknown(&self) -> bool {
+        let is_unobserved = matches!(
+            self.problems[..],
+            [NodeProblem::NoKeyring | NodeProblem::Machine { state: MachineState::Unobserved, .. }]
+        );
+        is_unobserved && self.components.is_empty() && self.agent != AgentReachability::Unreachable
+    }
+
     /// Whether the node has no machine, or no heartbeat within `timeouts.heartbeat`.
     pub fn is_down(&self) -> bool {
         self.machine == MachineState::Absent || self.agent != AgentReachability::Reachable
@@ -125,6 +134,8 @@ pub enum NodeProblem {
     /// The machine is not known to run. `note` is the provider's reason.
     #[display("{}", describe_machine(*state, note.as_deref()))]
     Machine { state: MachineState, note: Option<String> },
+    #[display("its state is unknown, because this checkout has no keyring")]
+    NoKeyring,
     #[display("its agent is unreachable")]
     Unreachable,
     /// The node agent has sent no heartbeat since the machine was created or shut down.
@@ -219,7 +230,9 @@ pub(super) fn of_all(
         };
 
         let mut health = NodeHealth { machine, agent, problems: Vec::new(), components: Vec::new() };
-        if !matches!(machine, MachineState::On | MachineState::Creating) {
+        if observed.lacks_keyring && !health.is_stopped() {
+            health.problems.push(NodeProblem::NoKeyring);
+        } else if !matches!(machine, MachineState::On | MachineState::Creating) {
             let note = observed.resources.get(&node.machine).and_then(|resource| resource.note.clone());
             health.problems.push(NodeProblem::Machine { state: machine, note });
         } else if observed.heartbeat(name).is_none() {

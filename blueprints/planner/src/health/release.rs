@@ -14,6 +14,7 @@ pub enum ReleaseProblem {
     NotInstalled,
     Failed,
     Pending,
+    RolledBack { reason: String },
     Missing { objects: Vec<String> },
     ScaledDown(ScaledDown),
     NotReady(WorkloadFault),
@@ -25,6 +26,17 @@ impl ReleaseProblem {
     pub fn may_pass(&self) -> bool {
         matches!(self, Self::NotReady(_) | Self::Unreadable { .. })
     }
+
+    /// Whether the problem fails a run, which may or may not have caused it. No run can hasten background work, and one that
+    /// rolls a release back has already failed.
+    pub fn fails_run(&self, may_be_its_cause: bool) -> bool {
+        match self {
+            Self::RolledBack { .. } => false,
+            Self::NotReady(fault) if fault.is_background => false,
+            Self::NotReady(fault) if fault.qualified_kind.is_some() => may_be_its_cause,
+            _ => true,
+        }
+    }
 }
 
 impl fmt::Display for ReleaseProblem {
@@ -33,6 +45,7 @@ impl fmt::Display for ReleaseProblem {
             Self::NotInstalled => f.write_str("it is not installed"),
             Self::Failed => f.write_str("its last operation failed"),
             Self::Pending => f.write_str("its last operation has not finished"),
+            Self::RolledBack { reason } => f.write_str(reason),
             Self::Missing { objects } => write!(f, "missing objects: {}", objects.join(", ")),
             Self::ScaledDown(ScaledDown { workload, replicas, declared }) => {
                 write!(f, "{workload} was scaled to {replicas}, but the release declares {declared}")
@@ -56,6 +69,7 @@ impl ReleaseInfo {
             ReleaseStatus::Failed => vec![ReleaseProblem::Failed],
             ReleaseStatus::Pending => vec![ReleaseProblem::Pending],
         };
+        problems.extend(release.rolled_back.clone().map(|reason| ReleaseProblem::RolledBack { reason }));
         if !release.missing.is_empty() {
             problems.push(ReleaseProblem::Missing { objects: release.missing.clone() });
         }
@@ -63,5 +77,27 @@ impl ReleaseInfo {
         problems.extend(release.faults.iter().cloned().map(ReleaseProblem::NotReady));
         problems.extend(release.unreadable.clone().map(|error| ReleaseProblem::Unreadable { error }));
         problems
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lack_of_pods_fails_a_run_that_has_not_touched_the_release() {
+        let pods = WorkloadFault::default();
+        let route =
+            WorkloadFault { qualified_kind: Some("ingress.networking.k8s.io".into()), ..pods.clone() };
+        let certificate = WorkloadFault { is_background: true, ..route.clone() };
+
+        for (problem, expected) in [
+            (ReleaseProblem::NotReady(pods), [true, true]),
+            (ReleaseProblem::NotReady(route), [false, true]),
+            (ReleaseProblem::NotReady(certificate), [false, false]),
+            (ReleaseProblem::RolledBack { reason: String::new() }, [false, false]),
+        ] {
+            assert_eq!([problem.fails_run(false), problem.fails_run(true)], expected, "{problem:?}");
+        }
     }
 }

@@ -12,6 +12,7 @@ use crate::exit;
 use crate::output::{note, note_opts, note_summary, print_line, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
+use crate::view::causes::causes_text;
 use crate::view::changes::{upgrade_json, upgrade_text};
 use crate::view::findings::version_lines;
 use crate::view::json::Document;
@@ -154,17 +155,23 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(platform: PlatformSpec<'_>, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, api, errors, observed_at, desired, record, events, diagnoses } = result;
+    let ApplyResult { run, api, backups, errors, observed_at, desired, record, events, diagnoses } = result;
     let opts = note_opts(global, *observed_at);
+    let Outcome { observed, plan, .. } = &run.outcome;
+    let backups = backups.as_ref();
+    let cluster =
+        ClusterView { desired, observed, api, plan, record, stack: platform.stack, backups, diagnoses };
+    let blueprint = global.file.display().to_string();
+
     if global.output == Format::Table {
-        let Outcome { observed, plan, .. } = &run.outcome;
-        let stack = platform.stack;
-        let cluster = ClusterView { desired, observed, api, plan, record, stack, backups: None, diagnoses };
-        let blueprint = global.file.display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));
         note(&version_lines(platform.emulation_note(&record.pins)));
     } else {
+        // No event has the problems that fail no run.
+        if run.failure.is_none() {
+            note(&causes_text(&cluster, &blueprint, &opts));
+        }
         note(&failures_text(errors, &opts));
         for failure in errors {
             exit::note_json(failure, run.code(), global);

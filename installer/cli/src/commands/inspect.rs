@@ -38,7 +38,6 @@ use crate::view::status::{node_json, node_text, status_json, status_text};
 /// How long `wait-for` may look for root causes after its own timeout.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Unlike the status of the whole cluster, it fails if anything is unhealthy, so that a CI job can check its deployment.
 async fn user_status(
     args: &args::Status,
     choice: &ops::KubeconfigChoice,
@@ -55,13 +54,7 @@ async fn user_status(
 
     let status = json::UserStatus { user: &access.user, server: &access.server, overview: &overview };
     print_document(&Document::UserStatus(&status), global, |opts| overview_text(&status, opts));
-    Ok(if overview.has_broken_node() {
-        ErrorClass::Platform.code()
-    } else if overview.has_broken_software() {
-        ErrorClass::Software.code()
-    } else {
-        exit::SUCCESS
-    })
+    Ok(exit::of_status(overview.has_broken_node(), overview.has_broken_software()))
 }
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
@@ -94,12 +87,13 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
             .await
     };
 
+    let health = cluster.health(now);
     let Some(node) = only else {
         let cluster = ClusterView { diagnoses: &diagnoses, ..cluster };
         let text = |opts: &_| status_text(&cluster, &global.file.to_string_lossy(), opts);
         print_view(global, now, text, || status_json(&cluster, now));
         note(&warnings);
-        return Ok(exit::SUCCESS);
+        return Ok(exit::of_health(&health.report()));
     };
 
     let boot = ops::diagnose_boot(&inspection, &node).await.unwrap_or_else(|error| {
@@ -118,7 +112,9 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
         print_json(&document, global.output);
     }
     note(&warnings);
-    Ok(exit::SUCCESS)
+
+    let is_broken = health.nodes.get(&node).is_some_and(|node| !node.is_healthy() && !node.is_unknown());
+    Ok(exit::of_status(is_broken, false))
 }
 
 pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Error> {
@@ -265,7 +261,8 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         }
         false
     };
-    if !watcher.until(condition.needs_api().then_some(&context), is_met).await {
+    let with_backups = condition == WaitCondition::Healthy;
+    if !watcher.until(condition.needs_api().then_some(&context), with_backups, is_met).await {
         drop(watcher);
         let _ = tokio::time::timeout(EXPLANATION_TIMEOUT, note_causes(&context, global)).await;
 

@@ -7,6 +7,7 @@ use axum::{Json, Router};
 use castrum_engine::ops::{self, ApiAccess, KubeconfigChoice, LogQuery, UserAccess};
 use castrum_project::error::Error;
 use castrum_software::kubernetes::browse::{self, ContainerRun, KINDS, Kind};
+use castrum_software::kubernetes::overview::overview;
 use castrum_software::kubernetes::scope::Scope;
 use futures_util::future::join_all;
 use serde::Deserialize;
@@ -35,6 +36,7 @@ impl Apps {
         Router::new()
             .route("/api/account", get(account))
             .route("/api/objects", get(objects))
+            .route("/api/problems", get(problems))
             .route("/api/container-log", get(container_log))
             .route("/api/logs", get(logs))
             .with_state(self)
@@ -98,6 +100,17 @@ async fn objects(State(apps): State<Apps>, Query(query): Query<ObjectQuery>) -> 
         Ok(kinds.iter().map(|kind| kind.id).zip(outcomes).collect())
     });
     lists.await
+}
+
+/// The unhealthy workloads, routes and claims, also outside the blueprint's releases.
+async fn problems(State(Apps { credentials, namespace }): State<Apps>) -> Json<Value> {
+    let found = credentials.read(async move |access| {
+        let scope = access.scope(namespace).await?;
+        let all = Box::pin(overview(access.client(), &scope)).await?;
+        let objects = [all.workloads, all.routes, all.claims].into_iter().flatten();
+        Ok(json!(objects.filter(|object| object.problem.is_some()).collect::<Vec<_>>()))
+    });
+    found.await
 }
 
 fn find_kind(id: &str) -> Result<&'static Kind, Error> {

@@ -13,6 +13,8 @@ use super::{ClusterView, Opts};
 /// How many causes are shown, except with `-v` in a pipe.
 const MAX_SHOWN: usize = 3;
 pub(super) const MAX_LINE_CHARS: usize = 200;
+/// Any part of a log line may have the reason, so this exceeds the length to which a node cuts it.
+const MAX_LOG_CHARS: usize = 1000;
 
 pub(super) fn root_causes(cluster: &ClusterView<'_>, now: Timestamp) -> Vec<RootCause> {
     let mut causes =
@@ -42,7 +44,8 @@ pub fn causes_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
         text.line(&paint(opts.color, Tone::Bad, &one_line(&title, max_chars)));
         for (label, detail) in [("log", &cause.log), ("affects", &effects(cause)), ("hint", &cause.hint)] {
             let Some(detail) = detail else { continue };
-            let line = one_line(&format!("{label}: {detail}"), max_chars - 2);
+            let limit = if label == "log" { max_chars.max(MAX_LOG_CHARS) } else { max_chars - 2 };
+            let line = one_line(&format!("{label}: {detail}"), limit);
             text.line(&format!("  {line}"));
         }
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use castrum_model::names::{ComponentName, NameError, NodeName, ReleaseName, Role};
 use castrum_planner::desired::Desired;
-use castrum_planner::health::{ClusterHealth, NodeHealth};
+use castrum_planner::health::{ClusterHealth, NodeHealth, ObservedBackups};
 use castrum_state::text::clean;
 
 use super::names::ranges;
@@ -14,7 +14,7 @@ use super::style::comma_list;
 /// A condition that `castrum wait-for` accepts.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum WaitCondition {
-    /// The nodes, the platform and the releases are healthy.
+    /// The nodes, the platform, the releases and the backups are healthy.
     #[display("healthy")]
     Healthy,
     /// The nodes and the platform are healthy.
@@ -152,6 +152,7 @@ impl WaitCondition {
 
         match &health.api_error {
             Some(error) if self.needs_api() => Err(Unmet::new("the Kubernetes API to answer", error)),
+            _ if *self == Self::Healthy => backups(&health.backups),
             _ => Ok(()),
         }
     }
@@ -211,6 +212,15 @@ fn releases(health: &ClusterHealth, only: Option<&ReleaseName>) -> Result<(), Un
     let unhealthy = chosen.find_map(|(name, problems)| Some((name, problems.first()?)));
     let Some((name, problem)) = unhealthy else { return Ok(()) };
     Err(Unmet::new(&format!("the release `{name}` to be healthy"), &problem.to_string()))
+}
+
+fn backups(observed: &ObservedBackups) -> Result<(), Unmet> {
+    let last_seen = match observed.faults().first() {
+        Some(fault) => format!("{}: {fault}", fault.subject),
+        None if matches!(observed, ObservedBackups::Unknown) => "their state is unknown".to_owned(),
+        None => return Ok(()),
+    };
+    Err(Unmet::new("the backups to be healthy", &last_seen))
 }
 
 /// Combines per-node results. The condition is met if there is a node and none has a reason for failing it.

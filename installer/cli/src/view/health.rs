@@ -200,6 +200,9 @@ fn issued_certificate(cluster: &ClusterView<'_>, name: &NodeName) -> Option<(Cer
 /// The text for a node's row: a failure of the plan, or else the node's main problem. A wait explains best why a node
 /// has not reported or lacks a component.
 fn problem(summary: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
+    if summary.health.is_unknown() {
+        return Some(Problem { text: summary.health.main_problem()?, is_error: false });
+    }
     if let Some(failure) = by_node.failures.get(summary.name) {
         return Some(Problem { text: clean(&failure.reason.to_string()), is_error: true });
     }
@@ -219,9 +222,7 @@ fn problem(summary: &NodeSummary<'_>, by_node: &ByNode<'_>) -> Option<Problem> {
 /// The section `Health`: the state of each layer, and its problems. Nodes with the same problem share a line.
 pub(crate) fn health_section(text: &mut Text, report: &HealthReport<'_>) {
     text.heading("Health");
-    for (name, layer) in
-        [("nodes", &report.nodes), ("platform", &report.platform), ("releases", &report.releases)]
-    {
+    for (name, layer) in report.layers() {
         let (tone, state) = match layer.state {
             HealthState::Healthy => (Tone::Good, "healthy"),
             HealthState::Unhealthy => (Tone::Bad, "not healthy"),

@@ -70,7 +70,8 @@ pub struct ClusterView<'a> {
 
 impl ClusterView<'_> {
     pub(crate) fn health(&self, now: Timestamp) -> ClusterHealth {
-        ClusterHealth::new(self.desired, self.observed, self.api, now)
+        let backups = self.backups.map_or_default(BackupHealth::verdict);
+        ClusterHealth { backups, ..ClusterHealth::new(self.desired, self.observed, self.api, now) }
     }
 }
 

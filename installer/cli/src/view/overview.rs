@@ -32,6 +32,13 @@ pub(crate) fn overview_text(status: &UserStatus<'_>, opts: &Opts) -> String {
 
     let objects = || sections.iter().flat_map(|(_, _, objects)| *objects);
     for object in objects() {
+        if let Some(pending) = &object.pending {
+            text.styled(
+                Tone::Dim,
+                2,
+                &clean(&format!("pending: {} {}: {pending}", object.kind, qualified_name(object))),
+            );
+        }
         let Some(problem) = &object.problem else { continue };
         text.separate();
         text.styled(Tone::Bad, 2, &clean(&format!("{} {}: {problem}", object.kind, qualified_name(object))));

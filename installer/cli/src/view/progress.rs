@@ -7,10 +7,11 @@
 
 mod state;
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use castrum_model::names::Timestamp;
+use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::StepId;
@@ -71,6 +72,8 @@ struct Inner {
     drawn_width: usize,
     /// The time of the last event that printed a line.
     printed_at: Timestamp,
+    /// The phases, with their notes, that components have entered since the last step began.
+    seen_phases: BTreeSet<(NodeName, ComponentName, Phase, Option<String>)>,
     state: State,
 }
 
@@ -80,8 +83,17 @@ impl HumanScreen {
         let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
         let bar = ProgressBar::with_draw_target(None, target).with_style(style);
         let state = State::new(nodes);
-        let inner =
-            Inner { out, bar, color, verbose, width, drawn_width: 0, printed_at: Timestamp(0), state };
+        let inner = Inner {
+            out,
+            bar,
+            color,
+            verbose,
+            width,
+            drawn_width: 0,
+            printed_at: Timestamp(0),
+            seen_phases: BTreeSet::new(),
+            state,
+        };
         Self(Arc::new(Mutex::new(inner)))
     }
 
@@ -102,7 +114,8 @@ impl HumanScreen {
 impl Listener for HumanScreen {
     fn on_event(&mut self, event: &Event) {
         let mut inner = self.inner();
-        let is_hidden = !inner.verbose && inner.is_routine(&event.kind);
+        let is_repeated = inner.track_repetition(&event.kind);
+        let is_hidden = !inner.verbose && (is_repeated || inner.is_routine(&event.kind));
         inner.state.record(event);
 
         // Do not wrap lines if the output is not a live terminal.
@@ -145,6 +158,20 @@ impl Inner {
             let kind = EventKind::StepActivity { id: id.clone(), message, is_update: false };
             Event { kind, ..event.clone() }
         })
+    }
+
+    /// Returns whether a component only goes through the same phase again, as in a crash loop.
+    fn track_repetition(&mut self, kind: &EventKind) -> bool {
+        match kind {
+            EventKind::ComponentPhase { node, component, phase, note } => {
+                !self.seen_phases.insert((node.clone(), component.clone(), *phase, note.clone()))
+            }
+            EventKind::StepStarted { .. } => {
+                self.seen_phases.clear();
+                false
+            }
+            _ => false,
+        }
     }
 
     /// Whether the event is neither a change that the plan lists, nor a failure or its end. Call this before it is recorded.

@@ -3,6 +3,7 @@
 use castrum_model::names::{ClusterName, NodeName};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{Condition, FailureArea, FailureReason, Plan, PlanFailure, StepId, StepReason};
+use castrum_project::error::ErrorClass;
 use castrum_state::text::clean;
 
 use super::blocked::{failure_section, wait_section};
@@ -44,6 +45,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let mut text = Text::new(&opts.for_summary());
     verdict(&mut text, finish);
     text.out.push_str(&causes_text(cluster, finish.blueprint, opts));
+    super::software::pending_lines(&mut text, cluster.api.releases());
 
     let is_healthy = all.iter().all(NodeSummary::is_healthy);
     if opts.verbose || !is_healthy {
@@ -221,6 +223,8 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
         let mut failures = finish.cluster.plan.failures.iter();
         next.push(if failures.any(|failure| matches!(failure.reason, FailureReason::RolledBack { .. })) {
             (format!("castrum apply{option} --retry"), "retry the rolled-back change after fixing the cause")
+        } else if finish.code == ErrorClass::Software.code() {
+            (format!("castrum apply{option}"), "apply again after fixing the cause")
         } else {
             (format!("castrum apply{option}"), "resume; completed steps are not repeated")
         });

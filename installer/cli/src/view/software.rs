@@ -13,6 +13,9 @@ use super::diff::object_lines;
 use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 
+/// How many pending objects a terminal shows.
+const MAX_PENDING: usize = 5;
+
 fn warning_lines(text: &mut Text, plan: &SoftwarePlan, release: &str) {
     for warning in plan.warnings.get(release).into_iter().flatten() {
         text.styled(Tone::Warn, 8, &format!("      warning: {}", clean(warning)));
@@ -113,6 +116,19 @@ pub(crate) fn plan_summary(plan: &SoftwarePlan) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join(", "))
 }
 
+/// The work of releases that is not due yet.
+pub(super) fn pending_lines(text: &mut Text, releases: &[ReleaseInfo]) {
+    let pending: Vec<_> =
+        releases.iter().flat_map(|release| &release.observed).flat_map(|release| &release.pending).collect();
+    let shown = text.opts.limit(MAX_PENDING);
+    for object in pending.iter().take(shown) {
+        text.styled(Tone::Dim, 2, &clean(&format!("pending: {}: {}", object.workload, object.state)));
+    }
+    if pending.len() > shown {
+        text.line(&format!("and {} more pending", pending.len() - shown));
+    }
+}
+
 /// The section `Software`, or nothing without releases.
 pub fn releases_section(releases: &[ReleaseInfo], opts: &Opts) -> String {
     let mut text = Text::new(opts);
@@ -152,6 +168,7 @@ pub(crate) fn release_status(release: &ReleaseInfo) -> (Tone, String) {
         Some(ReleaseProblem::NotInstalled) => (Tone::Warn, "not installed"),
         Some(ReleaseProblem::Failed) => (Tone::Bad, "failed"),
         Some(ReleaseProblem::Pending) => (Tone::Warn, "pending"),
+        Some(ReleaseProblem::RolledBack { .. }) => (Tone::Bad, "rolled back"),
         Some(ReleaseProblem::Missing { objects }) => {
             return (Tone::Bad, format!("{} missing", counted(objects.len(), "object")));
         }

@@ -23,7 +23,7 @@ use super::json::{self, Document};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
 use super::preflight::{REBOOT_HINT, warning_section, warnings};
-use super::software::releases_section;
+use super::software::{pending_lines, releases_section};
 use super::style::{Text, Tone, age, counted, duration, paint, shorten};
 use super::table::{Cell, Table, cell, toned};
 use super::{ClusterView, Opts};
@@ -48,6 +48,7 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
     let causes = causes_text(cluster, blueprint, opts);
     text.line(&headline(cluster, &health, opts));
     text.out.push_str(&causes);
+    pending_lines(&mut text, cluster.api.releases());
 
     text.section("Nodes", &nodes_table(&all, opts));
     if opts.verbose {
@@ -89,46 +90,53 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
 
 fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> String {
     let report = health.report();
-    let known = cluster.api.releases();
-    let healthy_releases = health.releases.values().filter(|problems| problems.is_empty()).count();
-    let healthy = health.nodes.values().filter(|node| node.problems.is_empty()).count();
+    let (tone, verdict) = verdict(cluster, health, report.state());
+    let mut parts = vec![paint(opts.color, tone, verdict)];
 
+    let unknown = health.nodes.values().filter(|node| node.is_unknown()).count();
+    let observed = health.nodes.len() - unknown;
+    if observed > 0 || unknown == 0 {
+        let healthy = health.nodes.values().filter(|node| node.is_healthy()).count();
+        parts.push(format!("{healthy} of {} healthy", counted(observed, "node")));
+    }
+    if unknown > 0 {
+        parts.push(format!("{} not observed", counted(unknown, "node")));
+    }
+    if report.platform.state == HealthState::Unhealthy {
+        parts.push("platform not healthy".to_owned());
+    }
+    if !health.releases.is_empty() {
+        let healthy = health.releases.values().filter(|problems| problems.is_empty()).count();
+        parts.push(format!("{healthy} of {} healthy", counted(health.releases.len(), "release")));
+    }
+    if !health.backups.faults().is_empty() {
+        parts.push("backups not healthy".to_owned());
+    }
+
+    // A plan takes a node that cannot be asked for one without components.
+    if !cluster.plan.steps.is_empty() && !health.is_unobserved() {
+        parts.push(format!("{} pending", counted(cluster.plan.steps.len(), "step")));
+    }
+    parts.extend(age(cluster.observed.taken_at, opts.now).map(|age| format!("observed {age} ago")));
+    format!("Cluster {} ({}): {}", cluster.desired.name, cluster.desired.cluster, parts.join("; "))
+}
+
+fn verdict(cluster: &ClusterView<'_>, health: &ClusterHealth, state: HealthState) -> (Tone, &'static str) {
     let is_absent = cluster.observed.resources.is_empty() && cluster.observed.unobserved.is_empty();
-    let (tone, progress) = match cluster.plan.progress() {
-        Progress::Converged if !report.healthy => (Tone::Bad, "not healthy"),
-        Progress::Converged if known.iter().any(|release| release.source.is_none()) => {
-            (Tone::Warn, "software changes pending")
-        }
-        Progress::Converged => (Tone::Good, "up to date"),
-        Progress::Partial => (Tone::Bad, "partially applied, with failures"),
-        Progress::Pending if is_absent => (Tone::Warn, "destroyed or not created yet"),
-        Progress::Pending
-            if cluster.plan.steps.is_empty()
-                && health.nodes.values().any(NodeHealth::has_failing_component) =>
-        {
-            (Tone::Bad, "not healthy")
-        }
-        Progress::Pending => (Tone::Warn, "changes pending"),
-    };
+    let has_undeclared_release = cluster.api.releases().iter().any(|release| release.source.is_none());
+    let awaits_component =
+        cluster.plan.steps.is_empty() && health.nodes.values().any(NodeHealth::has_failing_component);
 
-    let nodes = format!("{healthy} of {} healthy", counted(health.nodes.len(), "node"));
-    let platform =
-        if report.platform.state == HealthState::Unhealthy { "; platform not healthy" } else { "" };
-    let software = match known.len() {
-        0 => String::new(),
-        count => format!("; {healthy_releases} of {} healthy", counted(count, "release")),
-    };
-    let observed_ago =
-        age(cluster.observed.taken_at, opts.now).map_or_default(|age| format!("; observed {age} ago"));
-    let steps = match cluster.plan.steps.len() {
-        0 => String::new(),
-        count => format!("; {} pending", counted(count, "step")),
-    };
-
-    let progress = paint(opts.color, tone, progress);
-    let name = &cluster.desired.name;
-    let id = &cluster.desired.cluster;
-    format!("Cluster {name} ({id}): {progress}; {nodes}{platform}{software}{steps}{observed_ago}")
+    match (cluster.plan.progress(), state) {
+        (_, HealthState::Unknown) => (Tone::Warn, "health unknown"),
+        (Progress::Converged, HealthState::Unhealthy) => (Tone::Bad, "not healthy"),
+        (Progress::Converged, _) if has_undeclared_release => (Tone::Warn, "software changes pending"),
+        (Progress::Converged, _) => (Tone::Good, "up to date"),
+        (Progress::Partial, _) => (Tone::Bad, "partially applied, with failures"),
+        (Progress::Pending, _) if is_absent => (Tone::Warn, "destroyed or not created yet"),
+        (Progress::Pending, _) if awaits_component => (Tone::Bad, "not healthy"),
+        (Progress::Pending, _) => (Tone::Warn, "changes pending"),
+    }
 }
 
 pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
@@ -172,6 +180,8 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
             toned(if problem.is_error { Tone::Bad } else { Tone::Warn }, shorten(&problem.text, max_chars))
         }
     };
+    let is_silent = node.health.is_unknown() && node.status.is_none();
+    let healthy = if is_silent { "?".to_owned() } else { node.healthy.to_string() };
     vec![
         cell(node.name.as_str()),
         cell(node.desired.role.as_str()),
@@ -180,7 +190,7 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
         agent_cell(node, opts),
         cell(generation(node)),
         validity_cell(node.first_to_expire(opts.now), opts.now),
-        toned(tone, format!("{}/{}", node.healthy, node.components.len())),
+        toned(tone, format!("{healthy}/{}", node.components.len())),
         problem,
     ]
 }

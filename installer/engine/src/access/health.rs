@@ -1,5 +1,6 @@
 //! Asks the Kubernetes API for the state of Nodes and releases, and judges the cluster at the end of `apply`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
@@ -102,13 +103,28 @@ pub(crate) async fn repeat_probes(
     result
 }
 
+/// The releases without a problem that could fail a run. Empty if the API does not answer.
+pub(crate) async fn sound_releases(
+    context: &Context,
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> BTreeSet<String> {
+    let api = observe_api(context, desired, observed, now).await;
+    let sound =
+        api.releases().iter().filter(|release| !release.problems().iter().any(|each| each.fails_run(true)));
+    sound.map(|release| release.name.clone()).collect()
+}
+
 /// Waits up to `limit` for a converged cluster to be healthy, and keeps `observed` current. Returns the last answer of
 /// the API, and an error if the cluster is still unhealthy. See [`extended_limit`] for a component that fails meanwhile.
+/// `touched` has the releases whose faults the run may have caused.
 pub(crate) async fn await_health(
     context: &Context,
     engine: &Engine,
     desired: &Desired,
     observed: &mut Observed,
+    touched: &BTreeSet<String>,
     mut limit: Duration,
     crashes: &mut CrashLoopWatch<'_>,
 ) -> (ObservedApi, Option<Error>) {
@@ -127,7 +143,10 @@ pub(crate) async fn await_health(
                 releases.retain(|release| !run.already_unhealthy.contains(release.name.as_str()));
             }
         }
-        let health = ClusterHealth::new(desired, observed, &awaited, at);
+        let mut health = ClusterHealth::new(desired, observed, &awaited, at);
+        for (name, problems) in &mut health.releases {
+            problems.retain(|problem| problem.fails_run(touched.contains(name)));
+        }
         let Some(error) = health_error(&health) else { return (api, None) };
         if let Some(crash_loop) = crashes.update(observed) {
             return (api, Some(Error { causes: error.causes, ..crash_loop }));
@@ -218,8 +237,8 @@ mod tests {
             };
             let health = ClusterHealth {
                 nodes: [("agents-1".parse().unwrap(), node)].into(),
-                api_error: None,
                 releases: [("db".to_owned(), vec![ReleaseProblem::Failed])].into(),
+                ..ClusterHealth::default()
             };
             assert_eq!(extended_limit(Duration::from_secs(15), &health, 180).as_secs(), expected);
         }

@@ -90,8 +90,10 @@ pub(crate) async fn preview_with(
         warn_about_bastions(&bastions, notifier).await;
         let fleet = observer_fleet(context, &record, &sites, trust.as_ref())?;
         let engine = Engine::observer(sites.clone(), fleet, notifier.listener(Activity::Observe));
-        let observed = observe(&engine, &desired).await;
+        let mut observed = observe(&engine, &desired).await;
+        observed.lacks_keyring = trust.is_none() && context.has_machines();
         if desired.is_bootstrapped()
+            && !observed.lacks_keyring
             && let Some(site) = site_of_silent_masters(&sites, &desired, &observed)
         {
             notifier.show(&[PlanFinding::NoMasterAnswers(site)]);

@@ -1,10 +1,11 @@
-//! The state of the scheduled backups, for `status` and `watch`.
+//! The state of the scheduled backups, for `status`, `wait-for`, `apply` and `watch`.
 
 use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_kube_api::backups::{BackupProblem, BackupStatus, ProblemKind, SubjectStatus};
 use castrum_model::names::Timestamp;
+use castrum_planner::health::{BackupFault, ObservedApi, ObservedBackups};
 use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_software::kubernetes::backups;
@@ -29,6 +30,9 @@ pub struct BackupHealth {
     pub problems: Vec<BackupProblem>,
     /// Why the state is unknown. The lists are then empty.
     pub unobserved: Option<String>,
+    /// Whether the first problem is only that the masters have yet to switch to the blueprint's bucket.
+    #[serde(skip)]
+    is_switching: bool,
 }
 
 impl BackupHealth {
@@ -39,19 +43,46 @@ impl BackupHealth {
         }
     }
 
-    pub(crate) fn unknown(blueprint: &Blueprint, cause: String) -> Self {
+    /// Asks the masters only if `api` shows that they answer. `None` for a cluster without a Kubernetes API.
+    pub(crate) async fn observe_after(context: &Context, api: &ObservedApi) -> Option<Self> {
+        match api {
+            ObservedApi::Skipped => None,
+            ObservedApi::Failed(cause) => Some(Self::unknown(&context.blueprint, cause.clone())),
+            ObservedApi::Answered { .. } => Some(Self::observe(context).await),
+        }
+    }
+
+    /// The backups' part of the cluster's health.
+    pub fn verdict(&self) -> ObservedBackups {
+        if self.bucket.is_none() && self.problems.is_empty() {
+            return ObservedBackups::Skipped;
+        }
+        if self.unobserved.is_some() {
+            return ObservedBackups::Unknown;
+        }
+
+        let faults = self.problems.iter().skip(self.is_switching.into()).map(|problem| BackupFault {
+            kind: problem.kind.to_string(),
+            subject: problem.subject.clone(),
+            message: problem.message.clone(),
+        });
+        ObservedBackups::Answered(faults.collect())
+    }
+
+    fn unknown(blueprint: &Blueprint, cause: String) -> Self {
         Self { bucket: declared_bucket(blueprint), unobserved: Some(cause), ..Self::default() }
     }
 
     fn new(declared: Option<String>, reported: Option<BackupStatus>, now: Timestamp) -> Self {
         let has_reported = reported.is_some();
         let BackupStatus { updated_at, bucket, subjects, mut problems, .. } = reported.unwrap_or_default();
-        let is_stale = Duration::from_millis(now.since(updated_at)) > MAX_STATUS_AGE;
+        let is_stale = has_reported && Duration::from_millis(now.since(updated_at)) > MAX_STATUS_AGE;
+        let is_switching = !is_stale && declared.is_some() && declared != bucket;
 
         let next_step = "see `castrum node logs MASTER backup`";
-        let message = if has_reported && is_stale {
+        let message = if is_stale {
             Some(format!("the backup controller has not reported since {}; {next_step}", utc(updated_at)))
-        } else if declared.is_some() && declared != bucket {
+        } else if is_switching {
             Some(format!("the masters do not use this bucket yet; run `castrum apply`, or {next_step}"))
         } else {
             None
@@ -61,7 +92,7 @@ impl BackupHealth {
         if let Some((subject, message)) = bucket.clone().zip(message) {
             problems.insert(0, BackupProblem { kind: ProblemKind::BackupOverdue, subject, message });
         }
-        Self { bucket, subjects, problems, unobserved: None }
+        Self { bucket, subjects, problems, unobserved: None, is_switching }
     }
 }
 
@@ -94,5 +125,26 @@ mod tests {
         assert_eq!(problems(bucket(), report(None), 1), 1);
         assert_eq!(problems(bucket(), None, 1), 1);
         assert_eq!(problems(None, report(None), 16), 0);
+    }
+
+    #[test]
+    fn problems_count_in_the_verdict_but_a_new_bucket_and_a_first_backup_are_pending() {
+        let bucket = || Some("s3://backups".to_owned());
+        let faults = |reported| {
+            let verdict = BackupHealth::new(bucket(), Some(reported), Timestamp(0)).verdict();
+            verdict.faults().iter().map(|fault| fault.kind.clone()).collect::<Vec<_>>()
+        };
+        let live = BackupProblem {
+            kind: ProblemKind::BackupInconsistent,
+            subject: "shop/db".into(),
+            message: String::new(),
+        };
+
+        assert!(faults(BackupStatus::default()).is_empty());
+        assert!(faults(BackupStatus { bucket: bucket(), ..BackupStatus::default() }).is_empty());
+        assert_eq!(
+            faults(BackupStatus { bucket: bucket(), problems: vec![live], ..BackupStatus::default() }),
+            ["backup-inconsistent"]
+        );
     }
 }

@@ -48,12 +48,13 @@ use crate::access::context::ClusterAccess as _;
 use crate::access::crash_loops::CrashLoopWatch;
 use crate::access::diagnose::diagnose_nodes;
 use crate::access::environment::pin_artifacts;
-use crate::access::health::{await_health, observe_api, repeat_probes};
+use crate::access::health::{await_health, observe_api, repeat_probes, sound_releases};
 use crate::access::patch_sources::publish_patch_sources;
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
 use crate::access::volumes::{can_move_volumes, ready_timeout};
 use crate::backup::epoch::{adopt_epoch, publish_epoch};
+use crate::backup::health::BackupHealth;
 use crate::backup::stages::bucket;
 use crate::backup::stages::restore::restore_claims;
 use crate::backup::stages::take::{back_up_before_irreversible, back_up_before_loss};
@@ -69,6 +70,8 @@ pub struct ApplyResult {
     pub run: RunResult,
     /// The Nodes and releases after the run.
     pub api: ObservedApi,
+    /// `None` unless the run has waited for health. Their problems fail no run.
+    pub backups: Option<BackupHealth>,
     /// The failures of the software steps, or else the reason why a converged cluster is not healthy.
     pub errors: Vec<Error>,
     /// When the run stopped observing the nodes.
@@ -190,8 +193,11 @@ impl Execution<'_> {
         let Self { operation, engine, plan, .. } = self;
         let context = operation.context;
 
-        let taint = taint_stopped_nodes(operation, &engine.sites, &desired, &plan.observed);
-        operation.run(engine, taint).await?;
+        let prepare = async {
+            taint_stopped_nodes(operation, &engine.sites, &desired, &plan.observed).await;
+            self.touched_releases(&desired).await
+        };
+        let touched = operation.run(engine, prepare).await?;
 
         let early = self.early_scope(&desired);
         let mut errors = Vec::new();
@@ -237,13 +243,18 @@ impl Execution<'_> {
             failure = errors.first().map(|error| error.class);
         }
         let mut api = ObservedApi::Skipped;
+        let mut backups = None;
         if failure.is_none() && self.requires_health {
-            let wait = await_health(context, engine, &desired, observed, self.health_timeout(), &mut crashes);
+            let limit = self.health_timeout();
+            let wait = await_health(context, engine, &desired, observed, &touched, limit, &mut crashes);
             let (last, error) = operation.run(engine, wait).await?;
             api = last;
             observed_at = engine.clock.now();
             failure = error.as_ref().map(|error| error.class);
             errors.extend(error);
+            if context.blueprint.backup.is_some() && !engine.cancel.is_set() {
+                backups = operation.run(engine, BackupHealth::observe_after(context, &api)).await?;
+            }
         } else if !engine.cancel.is_set() {
             api = operation.run(engine, observe_api(context, &desired, observed, observed_at)).await?;
         }
@@ -271,6 +282,7 @@ impl Execution<'_> {
             run,
             observed_at,
             api,
+            backups,
             errors,
             desired,
             // The run may have changed the record.
@@ -278,6 +290,19 @@ impl Execution<'_> {
             events: operation.recorder.take(),
             diagnoses,
         })
+    }
+
+    /// The releases in which a fault after the run may be the run's doing. A change of the platform can break any that works.
+    async fn touched_releases(&self, desired: &Desired) -> BTreeSet<String> {
+        let context = self.operation.context;
+        let plan = self.plan;
+        let mut touched: BTreeSet<_> =
+            plan.software.changes.iter().map(|change| change.name.to_string()).collect();
+
+        if self.requires_health && plan.has_steps() && !context.blueprint.software.is_empty() {
+            touched.extend(sound_releases(context, desired, &plan.observed, plan.now).await);
+        }
+        touched
     }
 
     /// Lets `watch` act on the layers that the run has completed. `record` is from the start of the run.

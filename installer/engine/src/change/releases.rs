@@ -97,6 +97,14 @@ impl Software {
         if !plan.changes.is_empty() {
             observed = installer.observe().await?;
         }
+
+        if observed.iter().any(|release| release.rolled_back.is_some()) || !plan.changes.is_empty() {
+            let remaining = plan_deployments(&deployments, &observed).changes;
+            let differing = remaining.iter().filter(|change| change.action == ReleaseAction::Upgrade);
+            let names: Vec<_> = differing.map(|change| change.name.as_str()).collect();
+            failures.extend(installer.retain_rollbacks(&names).await.err().map(Error::from));
+        }
+
         let releases = release_infos(&context.blueprint, observed);
         let mut record = context.existing_record()?;
         let charts = &mut record.pins.software.charts;

@@ -269,9 +269,10 @@ pub fn warn_about_state(project: &Project, notifier: &dyn Notifier, preview: &Pr
     let warn = |Error { message, hints, .. }| notifier.show(&[PlanFinding::UnusableState { message, hints }]);
     match refuse_without_keyring(project, &preview.observed) {
         Err(error) if error.class == ErrorClass::Refused => warn(error),
-        other => other?,
+        // The same command restores the state too, so a missing keyring needs no second warning.
+        Ok(()) => preview.refuse_outdated_state(project).unwrap_or_else(warn),
+        Err(error) => return Err(error),
     }
-    preview.refuse_outdated_state(project).unwrap_or_else(warn);
     Ok(())
 }
 

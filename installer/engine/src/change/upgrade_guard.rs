@@ -99,7 +99,8 @@ impl UpgradeGuard {
 fn unhealthy(health: &ClusterHealth) -> BTreeSet<String> {
     let nodes =
         health.nodes.iter().filter(|(_, node)| !node.problems.is_empty() || !node.components.is_empty());
-    let releases = health.releases.iter().filter(|(_, problems)| !problems.is_empty());
+    let releases =
+        health.releases.iter().filter(|(_, problems)| problems.iter().any(|each| each.fails_run(true)));
     nodes
         .map(|(name, _)| format!("node/{name}"))
         .chain(releases.map(|(name, _)| format!("release/{name}")))

@@ -3,8 +3,9 @@
 use castrum_kube_api::keys::SELECTED_NODE_ANNOTATION;
 use castrum_kube_api::pods;
 use castrum_kube_api::pulls::RefusedPull;
+use castrum_planner::software::Workload;
 use castrum_state::text::clean;
-use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::LogParams;
 use kube::{Client, ResourceExt as _};
@@ -22,10 +23,10 @@ const LOG_LINES: i64 = 10;
 
 /// A workload that is not ready.
 pub struct Unready {
-    /// Such as `Deployment/shop has 0 of 2 ready`.
+    /// Such as `Deployment/shop (pod CrashLoopBackOff)`.
     pub summary: String,
     workload: LiveWorkload,
-    /// Its pods that are not ready, newest first.
+    /// Its pods that are not ready, and the running ones of a Job, newest first.
     pods: Vec<Pod>,
 }
 
@@ -44,16 +45,27 @@ pub async fn unready(client: &Client, id: &ReleaseId) -> Result<Vec<Unready>, Er
         }
 
         let mut pods = workload.pods(client).await?;
-        pods.retain(|pod| !pods::is_ready(pod));
+        pods.retain(|pod| counts.kind == "Job" || !pods::is_ready(pod));
         pods.sort_by_key(|pod| std::cmp::Reverse(pod.creation_timestamp()));
 
         if !counts.is_ready() || !pods.is_empty() {
-            let state = pods.first().map_or("no pod".to_owned(), |pod| format!("pod {}", pod_state(pod)));
-            let summary = clean(&format!("{}/{} ({state})", counts.kind, counts.name));
+            let summary =
+                clean(&format!("{}/{} ({})", counts.kind, counts.name, progress(counts, pods.first())));
             found.push(Unready { summary, workload, pods });
         }
     }
     Ok(found)
+}
+
+/// `pod` is the newest one that the workload waits for.
+fn progress(counts: &Workload, pod: Option<&Pod>) -> String {
+    match pod {
+        Some(pod) if pods::is_ready(pod) => {
+            format!("running; `castrum logs --pod {}` shows its output", pod.name())
+        }
+        Some(pod) => format!("pod {}", pod_state(pod)),
+        None => format!("{} of {} pods", counts.ready, counts.desired),
+    }
 }
 
 /// The quoted names of the release's claims that stay unbound until a pod mounts them.
@@ -73,7 +85,7 @@ pub async fn unused_claims(client: &Client, id: &ReleaseId) -> Result<Vec<String
     Ok(found)
 }
 
-pub(super) async fn awaits_first_pod(client: &Client, claim: PersistentVolumeClaim) -> Result<bool, Error> {
+async fn awaits_first_pod(client: &Client, claim: PersistentVolumeClaim) -> Result<bool, Error> {
     let is_used = claim.annotation(SELECTED_NODE_ANNOTATION).is_some();
     let is_pending = claim.status.and_then(|status| status.phase).as_deref() == Some("Pending");
     let class = claim.spec.and_then(|spec| spec.storage_class_name).unwrap_or_default();
@@ -113,7 +125,8 @@ impl Unready {
 
 pub(super) async fn last_log_lines(client: &Client, pod: &Pod) -> Vec<String> {
     let mut lines = Vec::new();
-    for container in unready_containers(pod) {
+    // A Job may have run out of time with all its containers ready.
+    for container in pods::container_statuses(pod).filter(|each| !each.ready || pods::is_ready(pod)) {
         let has_exited = container.last_state.as_ref().is_some_and(|state| state.terminated.is_some());
         let is_backing_off = has_exited && pods::waiting_reason(container).is_some();
         let mut log = read_log(client, pod, &container.name, is_backing_off).await;
@@ -140,15 +153,32 @@ async fn read_log(client: &Client, pod: &Pod, container: &str, previous: bool) -
     }
 }
 
-fn unready_containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
-    pods::container_statuses(pod).filter(|container| !container.ready)
-}
-
 /// The status that `kubectl get pods` would show, such as `CrashLoopBackOff`.
 fn pod_state(pod: &Pod) -> &str {
-    let reason = unready_containers(pod).find_map(|container| {
+    let reason = pods::container_statuses(pod).filter(|each| !each.ready).find_map(|container| {
         pods::waiting_reason(container)
             .or_else(|| container.state.as_ref()?.terminated.as_ref()?.reason.as_deref())
     });
     reason.unwrap_or(pods::phase(pod))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn running_job_is_reported_as_running() {
+        let status = json!({ "phase": "Running", "conditions": [{ "type": "Ready", "status": "True" }] });
+        let pod: Pod =
+            from_value(json!({ "metadata": { "name": "migrate-1-x" }, "status": status })).unwrap();
+        let counts = Workload { desired: 1, ..Workload::default() };
+
+        assert_eq!(
+            progress(&counts, Some(&pod)),
+            "running; `castrum logs --pod migrate-1-x` shows its output"
+        );
+        assert_eq!(progress(&counts, None), "0 of 1 pods");
+    }
 }

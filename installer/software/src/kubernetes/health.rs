@@ -179,7 +179,7 @@ impl Namespaces {
             let events = events(client, subject, ",type=Warning", MAX_EVENTS).await?;
             let workload = workload.live.id();
             let state = clean(&state);
-            release.faults.push(WorkloadFault { workload, state, events, qualified_kind: None });
+            release.faults.push(WorkloadFault { workload, state, events, ..WorkloadFault::default() });
         }
 
         if let Some(scaled) = workload.scaled_down(autoscalers) {
@@ -291,6 +291,15 @@ mod tests {
         let workload =
             ReleaseWorkload { live: workloads::deployment(from_value(object).unwrap()), declared: 1 };
         assert!(workload.fault(&[], NOW.parse().unwrap()).unwrap().0.contains("ProgressDeadlineExceeded"));
+    }
+
+    #[test]
+    fn suspended_job_has_no_fault() {
+        let has_fault = |suspend: bool| {
+            let live = workloads::job(from_value(json!({ "spec": { "suspend": suspend } })).unwrap());
+            ReleaseWorkload { live, declared: 1 }.fault(&[], NOW.parse().unwrap()).is_some()
+        };
+        assert_eq!([true, false].map(has_fault), [false, true]);
     }
 
     #[test]

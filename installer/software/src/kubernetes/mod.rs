@@ -36,9 +36,12 @@ pub mod refusals;
 mod rejections;
 mod releases;
 pub mod removed_apis;
+mod rollbacks;
 pub mod scope;
 mod static_volumes;
+mod stuck;
 mod summary;
+mod verdicts;
 pub mod volume_moves;
 mod volumes;
 mod workloads;
@@ -85,6 +88,7 @@ use history::{
 };
 use manifest::{display_name, name_of, string};
 use ownership::HELM;
+use readiness::Readiness;
 use releases::{LiveObjects, Revision};
 use volumes::ClaimMeta;
 
@@ -137,7 +141,9 @@ impl Kubernetes {
         let live = LiveObjects::of(&self.client, &revisions).await?;
         let workloads: Vec<_> = revisions.iter().map(|revision| revision.workloads(&live)).collect();
         let namespaces = health::Namespaces::of(&self.client, &workloads).await?;
-        let ready_services = readiness::ready_services(&self.client).await?;
+        // A plan does not depend on it.
+        let readiness = if with_edits { None } else { Some(Readiness::read(&self.client).await?) };
+        let rollbacks = rollbacks::read(&self.client).await?;
 
         let mut releases = Vec::new();
         for (revision, workloads) in revisions.iter().zip(workloads) {
@@ -145,7 +151,10 @@ impl Kubernetes {
             for workload in workloads {
                 namespaces.inspect(&self.client, workload, &mut release).await?;
             }
-            readiness::inspect(&self.client, revision, &live, &ready_services, &mut release).await?;
+            if let Some(readiness) = &readiness {
+                readiness.inspect(&self.client, revision, &live, &mut release).await;
+            }
+            release.rolled_back = rollbacks.get(&release.name).cloned();
             if with_edits && release.is_trusted() && release.status == ReleaseStatus::Deployed {
                 release.edits = diff::manual_edits(&self.client, revision).await;
             }
@@ -382,8 +391,16 @@ impl Kubernetes {
                 last = waiting;
             }
         };
+        let run = async {
+            chart.run(command, &deployment.values, &deployment.secrets).await?;
+            if !deployment.release.wait {
+                return Ok(());
+            }
+            let timeout = Duration::from_secs(deployment.release.timeout_seconds.into());
+            stuck::await_on_delete_sets(&self.client, &change.into(), timeout).await
+        };
         tokio::select! {
-            result = chart.run(command, &deployment.values, &deployment.secrets) => result.map(drop),
+            result = run => result,
             never = watch => never,
         }
     }
@@ -420,6 +437,8 @@ impl Kubernetes {
         for pod in stuck_pods {
             self.client.within::<Pod>(pod.namespace_name()).remove(pod.name()).await?;
         }
+        stuck::replace_runs(&self.client, &history.id).await?;
+        rollbacks::record(&self.client, change, revision).await?;
 
         let outcome = format!("was rolled back to revision {revision}");
         if !release.wait {
@@ -562,7 +581,10 @@ impl Installer for Kubernetes {
             _ => {}
         }
 
-        let Err(mut error) = result else { return jobs::end_hold(&self.client, &change.into()).await };
+        let Err(mut error) = result else {
+            jobs::end_hold(&self.client, &change.into()).await?;
+            return stuck::replace_runs(&self.client, &change.into()).await;
+        };
         if error.causes.is_empty() {
             error.causes.push(error.message.clone());
         }
@@ -699,6 +721,10 @@ impl Installer for Kubernetes {
             return Ok(String::new());
         };
         Ok(KnownSecrets::new(deployment, revision.values(), revision.objects.iter()).redact(revision.notes()))
+    }
+
+    async fn retain_rollbacks(&self, releases: &[&str]) -> Result<(), Error> {
+        rollbacks::retain(&self.client, releases).await
     }
 
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error> {

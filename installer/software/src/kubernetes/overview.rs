@@ -3,27 +3,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_kube_api::faults::{ServiceId, ready_service};
+use castrum_kube_api::ingress::rules;
 use castrum_kube_api::pods;
+use castrum_kube_api::verdicts::{HttpRoute, ObjectId, Topic, Verdicts};
 use castrum_state::text::clean;
-use futures_util::future::try_join_all;
+use itertools::Itertools as _;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
-use kube::{Api, Client, Resource};
+use kube::api::ObjectMeta;
+use kube::{Client, Resource};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::browse;
 use super::diagnosis::last_log_lines;
-use super::ext::{ApiExt as _, ObjectExt as _};
+use super::ext::ObjectExt as _;
 use super::health::{self, ReleaseWorkload};
-use super::manifest::{list, string};
+use super::manifest::string;
 use super::scope::{Permission, Scope, may};
+use super::verdicts;
 use super::workloads::{self, LiveWorkload};
 use crate::Error;
 
@@ -54,20 +55,11 @@ pub struct ObjectHealth {
     pub summary: String,
     /// `None` if the object is healthy.
     pub problem: Option<String>,
+    /// The work that is not due yet, such as the first run of a scheduled job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending: Option<String>,
     /// Warning events and log lines that explain the problem.
     pub details: Vec<String>,
-}
-
-impl ObjectHealth {
-    fn new(kind: &str, metadata: &ObjectMeta, summary: &str) -> Self {
-        Self {
-            kind: kind.to_owned(),
-            namespace: metadata.namespace.clone().unwrap_or_default(),
-            name: metadata.name.clone().unwrap_or_default(),
-            summary: clean(summary),
-            ..Self::default()
-        }
-    }
 }
 
 impl Overview {
@@ -81,13 +73,15 @@ impl Overview {
 }
 
 pub async fn overview(client: &Client, scope: &Scope) -> Result<Overview, Error> {
-    let mut reader = Reader { client, scope, unchecked: BTreeSet::new(), explained: 0 };
+    let verdicts = verdicts::read(client, scope).await?;
+    let mut reader = Reader { client, scope, verdicts, unchecked: BTreeSet::new(), explained: 0 };
     let pods = reader.list::<Pod>().await?;
 
     let mut workloads = reader.workloads(&pods).await?;
+    workloads.extend(reader.judged(&["HorizontalPodAutoscaler"]));
     workloads.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
-    let mut routes = reader.ingresses().await?;
-    routes.extend(reader.http_routes().await?);
+    let mut routes = reader.routes().await?;
+    routes.extend(reader.judged(&["Gateway", "Service"]));
 
     Ok(Overview {
         namespaces: match scope {
@@ -105,11 +99,44 @@ pub async fn overview(client: &Client, scope: &Scope) -> Result<Overview, Error>
 struct Reader<'a> {
     client: &'a Client,
     scope: &'a Scope,
+    verdicts: Verdicts,
     unchecked: BTreeSet<String>,
     explained: usize,
 }
 
 impl Reader<'_> {
+    /// An object with its verdict. [`Self::workloads`] explains a lack of pods in more detail.
+    fn object(&self, id: ObjectId, summary: &str) -> ObjectHealth {
+        let verdict = self.verdicts.get(&id).filter(|verdict| verdict.topic != Topic::Pods);
+        let message = |is_pending: bool| {
+            verdict.filter(|verdict| verdict.is_pending == is_pending).map(|verdict| clean(&verdict.message))
+        };
+        ObjectHealth {
+            kind: id.kind,
+            namespace: id.namespace,
+            name: id.name,
+            summary: clean(summary),
+            problem: message(false),
+            pending: message(true),
+            details: Vec::new(),
+        }
+    }
+
+    /// The objects of `kinds` that have a verdict. The others are not listed.
+    fn judged(&self, kinds: &[&str]) -> Vec<ObjectHealth> {
+        let ids = self.verdicts.keys().filter(|id| kinds.contains(&id.kind.as_str()));
+        ids.map(|id| self.object(id.clone(), "")).collect()
+    }
+
+    /// Whether a Job belongs to a `CronJob` that has no fault, for example because it is suspended.
+    fn is_excused_run(&self, job: &LiveWorkload) -> bool {
+        let mut owners = job.metadata.owner_references.iter().flatten();
+        owners.find(|owner| owner.kind == "CronJob").is_some_and(|owner| {
+            let verdict = self.verdicts.get(&ObjectId::new(&owner.kind, job.namespace(), &owner.name));
+            verdict.is_none_or(|verdict| verdict.is_pending)
+        })
+    }
+
     /// The part of the scope in which the user may list a resource. A custom role may allow less than `view`.
     async fn permitted(&mut self, group: &str, resource: &str) -> Result<Scope, Error> {
         let permitted = self.scope.permitted(self.client, group, resource).await?;
@@ -153,7 +180,7 @@ impl Reader<'_> {
         let now = Timestamp::now();
         let mut found = Vec::new();
         for pod in pods.iter().filter(|pod| is_standalone(pod, &live)) {
-            let mut object = ObjectHealth::new("Pod", &pod.metadata, pods::phase(pod));
+            let mut object = self.object(id_of("Pod", &pod.metadata), pods::phase(pod));
             if let Some(state) = health::crash_state(pod, now).or_else(|| health::unready_state(pod)) {
                 self.report(&mut object, &format!("it {state}"), &pod.metadata, pods).await;
             }
@@ -163,16 +190,16 @@ impl Reader<'_> {
         for workload in live.iter().filter(|workload| !is_earlier_run(workload, &live)) {
             let counts = &workload.counts;
             let ready = format!("{}/{}", counts.ready, counts.desired);
-            let mut object = ObjectHealth::new(
-                &counts.kind,
-                &workload.metadata,
-                counts.schedule.as_ref().unwrap_or(&ready),
-            );
+            let summary = counts.schedule.as_ref().unwrap_or(&ready);
+            let mut object = self.object(id_of(&counts.kind, &workload.metadata), summary);
 
             let own: Vec<Pod> = pods.iter().filter(|pod| owns(workload, pod)).cloned().collect();
             let is_running_job = counts.kind == "Job" && own.iter().any(pods::is_ready);
             let judged = ReleaseWorkload { live: workload.clone(), declared: counts.desired };
-            if !is_running_job && let Some((state, subject)) = judged.fault(&own, now) {
+            if !is_running_job
+                && !self.is_excused_run(workload)
+                && let Some((state, subject)) = judged.fault(&own, now)
+            {
                 self.report(&mut object, &state, subject, &own).await;
             }
             found.push(object);
@@ -194,81 +221,30 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// The Services that have a ready endpoint, or that select no pods. `None` if the user may not know.
-    async fn usable_services(&mut self) -> Result<Option<BTreeSet<ServiceId>>, Error> {
-        let slices = self.list::<EndpointSlice>().await?;
-        let mut usable: BTreeSet<_> = slices.iter().filter_map(ready_service).collect();
+    async fn routes(&mut self) -> Result<Vec<ObjectHealth>, Error> {
+        // The verdicts about backends need these.
+        self.permitted("", "services").await?;
+        self.permitted("discovery.k8s.io", "endpointslices").await?;
 
-        for service in self.list::<Service>().await? {
-            if service.spec.as_ref().is_some_and(|spec| spec.selector.is_none()) {
-                let namespace = service.namespace_name().to_owned();
-                usable.insert(ServiceId { namespace, name: service.name().to_owned() });
-            }
-        }
-
-        let is_partial = self.unchecked.contains("endpointslices") || self.unchecked.contains("services");
-        Ok(if is_partial { None } else { Some(usable) })
-    }
-
-    async fn ingresses(&mut self) -> Result<Vec<ObjectHealth>, Error> {
         let ingresses = self.list::<Ingress>().await?;
-        let usable = self.usable_services().await?;
-        let mut refusals = self.refusals().await;
+        // The Gateway API may not be installed, in which case no role grants it.
+        let granted =
+            self.scope.permitted(self.client, &HttpRoute::group(&()), &HttpRoute::plural(&())).await?;
+        let http_routes = granted.list::<HttpRoute>(self.client).await?;
+        let refusals = self.refusals().await;
+
+        let route = |kind: &str, metadata: &ObjectMeta, hosts: String| {
+            let object = self.object(id_of(kind, metadata), &hosts);
+            let refusal = metadata.uid.as_ref().and_then(|uid| refusals.get(uid));
+            ObjectHealth { problem: refusal.map(|text| clean(text)).or(object.problem), ..object }
+        };
 
         let mut found = Vec::new();
         for ingress in &ingresses {
-            let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
-            let hosts: Vec<_> = rules.map(|rule| rule.host.as_deref().unwrap_or("*")).collect();
-            let mut object = ObjectHealth::new("Ingress", &ingress.metadata, &hosts.join(", "));
-
-            let unusable = backends(ingress).find(|name| {
-                let id =
-                    ServiceId { namespace: ingress.namespace_name().to_owned(), name: (*name).to_owned() };
-                usable.as_ref().is_some_and(|usable| !usable.contains(&id))
-            });
-            if let Some(refusal) = ingress.metadata.uid.as_ref().and_then(|uid| refusals.remove(uid)) {
-                object.problem = Some(clean(&refusal));
-            } else if let Some(name) = unusable {
-                object.problem = Some(clean(&format!("its Service {name} is missing, or has no ready pod")));
-            }
-            found.push(object);
+            let hosts = rules(ingress).map(|rule| rule.host.as_deref().unwrap_or("*")).join(", ");
+            found.push(route("Ingress", &ingress.metadata, hosts));
         }
-        Ok(found)
-    }
-
-    /// Empty if the Gateway API is not installed, or if no role grants it.
-    async fn http_routes(&mut self) -> Result<Vec<ObjectHealth>, Error> {
-        let kind =
-            ApiResource::from_gvk(&GroupVersionKind::gvk("gateway.networking.k8s.io", "v1", "HTTPRoute"));
-        let client = self.client;
-        let apis: Vec<Api<DynamicObject>> =
-            match self.scope.permitted(client, &kind.group, &kind.plural).await? {
-                Scope::All => vec![Api::all_with(client.clone(), &kind)],
-                Scope::Namespaces(names) => {
-                    names.iter().map(|name| Api::namespaced_with(client.clone(), name, &kind)).collect()
-                }
-            };
-
-        let mut found = Vec::new();
-        for route in try_join_all(apis.iter().map(Api::list_all)).await?.iter().flatten() {
-            let hosts: Vec<_> =
-                list(&route.data, "/spec/hostnames").iter().filter_map(|host| host.as_str()).collect();
-            let mut object = ObjectHealth::new(&kind.kind, &route.metadata, &hosts.join(", "));
-
-            let parents = list(&route.data, "/status/parents");
-            let mut conditions = parents.iter().flat_map(|parent| list(parent, "/conditions"));
-            let refusal = conditions.find(|condition| {
-                matches!(string(condition, "/type"), "Accepted" | "ResolvedRefs")
-                    && condition["status"] == "False"
-            });
-            if let Some(condition) = refusal {
-                let problem = format!("{}: {}", string(condition, "/reason"), string(condition, "/message"));
-                self.report(&mut object, &problem, &route.metadata, &[]).await;
-            } else if parents.is_empty() {
-                self.report(&mut object, "no Gateway has accepted it", &route.metadata, &[]).await;
-            }
-            found.push(object);
-        }
+        found.extend(http_routes.iter().map(|each| route("HTTPRoute", each.meta(), each.hosts().join(", "))));
         Ok(found)
     }
 
@@ -279,12 +255,12 @@ impl Reader<'_> {
             let phase = status.phase.unwrap_or_default();
             let size = status.capacity.and_then(|mut sizes| sizes.remove("storage"));
             let summary = size.map_or_else(|| phase.clone(), |size| format!("{phase}, {}", size.0));
-            let mut object = ObjectHealth::new("PersistentVolumeClaim", &claim.metadata, &summary);
+            let mut object = self.object(id_of("PersistentVolumeClaim", &claim.metadata), &summary);
 
-            // Most classes create a volume only for the first pod.
+            // A tenant cannot read the classes, most of which create a volume only for the first pod.
             let mut neighbours = pods.iter().filter(|pod| pod.namespace_name() == claim.namespace_name());
             let is_needed = neighbours.any(|pod| pods::claim_names(pod).any(|name| name == claim.name()));
-            if phase == "Lost" || (phase == "Pending" && is_needed) {
+            if object.problem.is_some() || (phase == "Pending" && is_needed) {
                 self.report(&mut object, &format!("it is {phase}, and has no volume"), &claim.metadata, &[])
                     .await;
             }
@@ -292,6 +268,12 @@ impl Reader<'_> {
         }
         Ok(found)
     }
+}
+
+fn id_of(kind: &str, metadata: &ObjectMeta) -> ObjectId {
+    let [namespace, name] =
+        [&metadata.namespace, &metadata.name].map(|part| part.as_deref().unwrap_or_default());
+    ObjectId::new(kind, namespace, name)
 }
 
 fn owns(workload: &LiveWorkload, pod: &Pod) -> bool {
@@ -311,15 +293,6 @@ fn is_earlier_run(job: &LiveWorkload, workloads: &[LiveWorkload]) -> bool {
             other.metadata.owner_references == *owners
                 && other.metadata.creation_timestamp > job.metadata.creation_timestamp
         })
-}
-
-/// The names of the Services.
-fn backends(ingress: &Ingress) -> impl Iterator<Item = &str> {
-    let backends = ingress.spec.iter().flat_map(|spec| {
-        let paths = spec.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
-        paths.map(|path| &path.backend).chain(&spec.default_backend)
-    });
-    backends.filter_map(|backend| Some(backend.service.as_ref()?.name.as_str()))
 }
 
 async fn nodes(client: &Client) -> Result<Option<Vec<ObjectHealth>>, Error> {

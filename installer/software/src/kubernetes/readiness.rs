@@ -6,13 +6,15 @@
 use std::collections::BTreeSet;
 
 use castrum_kube_api::faults::{ServiceId, ready_service};
-use castrum_kube_api::ingress::{PROBLEMS_NAME, is_built_in, problem_key, recorded_problem};
-use castrum_kube_api::keys::SYSTEM_NAMESPACE;
+use castrum_kube_api::ingress::is_built_in;
+use castrum_kube_api::verdicts::{ObjectId, Topic, Verdict, Verdicts};
 use castrum_model::trust::Validity;
 use castrum_planner::software::{ObservedRelease, WorkloadFault, WorkloadId};
 use castrum_state::text::{clean, utc};
+use futures_util::future::try_join;
 use itertools::Itertools as _;
-use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::jiff;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
@@ -21,73 +23,91 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use serde::Deserialize as _;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::diagnosis::awaits_first_pod;
-use super::ext::{ApiExt as _, ClientExt as _, decode};
+use super::ext::{ApiExt as _, ClientExt as _};
 use super::manifest::{list, name_of, string};
 use super::releases::{HELM_SELECTOR, LiveObject, LiveObjects, Revision};
+use super::scope::Scope;
+use super::verdicts;
 use super::workloads::timestamp;
 use crate::Error;
 
-/// Helm's Services that have a ready endpoint. An `EndpointSlice` inherits the labels of its Service.
-pub async fn ready_services(client: &Client) -> Result<BTreeSet<ServiceId>, Error> {
-    Ok(client.all().list_labeled(HELM_SELECTOR).await?.iter().filter_map(ready_service).collect())
+/// Conditions that report a fault if they are true.
+const FAILURES: [&str; 6] = ["Stalled", "Reconciling", "Failed", "Failure", "Error", "Degraded"];
+/// Conditions of custom resources that report a fault if they are false.
+const SUCCESSES: [&str; 5] = ["Accepted", "Healthy", "Reconciled", "Succeeded", "Synced"];
+
+/// The state of the cluster that the objects of all releases are judged by.
+pub struct Readiness {
+    /// Helm's Services that have a ready endpoint.
+    ready_services: BTreeSet<ServiceId>,
+    verdicts: Verdicts,
 }
 
-/// Adds the faults of the revision's objects to `release`, which must already have those of its workloads.
-pub async fn inspect(
-    client: &Client,
-    revision: &Revision,
-    live: &LiveObjects,
-    ready: &BTreeSet<ServiceId>,
-    release: &mut ObservedRelease,
-) -> Result<(), Error> {
-    // A tenant may have written the record, whose names would become part of a command.
-    if !revision.history.is_trusted() {
-        return Ok(());
+impl Readiness {
+    pub async fn read(client: &Client) -> Result<Self, Error> {
+        // An `EndpointSlice` inherits the labels of its Service.
+        let slices = client.all::<EndpointSlice>();
+        let (slices, verdicts) =
+            try_join(slices.list_labeled(HELM_SELECTOR), verdicts::read(client, &Scope::All)).await?;
+        Ok(Self { ready_services: slices.iter().filter_map(ready_service).collect(), verdicts })
     }
 
-    // Without its pods, a Service has no endpoints for a reason that is either intended or already reported.
-    let has_all_pods = release.faults.is_empty()
-        && release.missing.is_empty()
-        && release.workloads.iter().all(|workload| workload.ready > 0 || workload.schedule.is_some());
+    /// Adds the faults of the revision's objects to `release`, which must already have those of its workloads.
+    pub async fn inspect(
+        &self,
+        client: &Client,
+        revision: &Revision,
+        live: &LiveObjects,
+        release: &mut ObservedRelease,
+    ) {
+        // A tenant may have written the record, whose names would become part of a command.
+        if !revision.history.is_trusted() {
+            return;
+        }
 
-    for declared in &revision.objects {
-        let Some(LiveObject { metadata, body, .. }) = revision.find(declared, live) else { continue };
-        let kind = qualified_kind(declared);
-        let name = name_of(declared).to_owned();
-        let namespace = revision.namespace_of(declared).to_owned();
-
-        let specific = match kind.as_str() {
-            "persistentvolumeclaim" => claim_fault(client, metadata, body).await?,
-            // Each Secret costs a request, and a tenant could add thousands to the live Ingress.
-            "ingress.networking.k8s.io" => match route_fault(client, &namespace, declared).await {
-                None => certificate_fault(client, &namespace, declared).await,
-                fault => fault,
-            },
-            "httproute.gateway.networking.k8s.io" | "gateway.gateway.networking.k8s.io" => {
-                route_fault(client, &namespace, declared).await
-            }
-            "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
-                let id = ServiceId { namespace: namespace.clone(), name: name.clone() };
-                (!ready.contains(&id)).then(|| "its selector matches no ready pod".to_owned())
-            }
-            _ => None,
+        // Without its pods, a Service has no endpoints for a reason that is either intended or already reported.
+        let has_all_pods = release.faults.is_empty()
+            && release.missing.is_empty()
+            && release.workloads.iter().all(|workload| workload.ready > 0 || workload.schedule.is_some());
+        let is_news = |verdict: &&Verdict| match verdict.topic {
+            Topic::Pods => false,
+            Topic::Endpoints => has_all_pods,
+            _ => true,
         };
-        let Some(cause) = status_fault(&kind, metadata, body).or(specific) else { continue };
 
-        // The writer of the status must not be able to suggest a command.
-        let state = clean(&cause).replace('`', "'");
-        let workload = WorkloadId { kind: string(declared, "/kind").to_owned(), namespace, name };
-        release.faults.push(WorkloadFault {
-            workload,
-            state,
-            events: Vec::new(),
-            qualified_kind: Some(kind),
-        });
+        for declared in &revision.objects {
+            let Some(LiveObject { metadata, body, .. }) = revision.find(declared, live) else { continue };
+            let kind = qualified_kind(declared);
+            let id =
+                ObjectId::new(string(declared, "/kind"), revision.namespace_of(declared), name_of(declared));
+
+            let specific = match kind.as_str() {
+                // Each Secret costs a request, and a tenant could add thousands to the live Ingress.
+                "ingress.networking.k8s.io" => certificate_fault(client, &id.namespace, declared).await,
+                "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
+                    let id = ServiceId { namespace: id.namespace.clone(), name: id.name.clone() };
+                    (!self.ready_services.contains(&id))
+                        .then(|| "its selector matches no ready pod".to_owned())
+                }
+                _ => None,
+            };
+            let own = status_fault(&kind, metadata, body).or(specific);
+            let own = own.map(|message| Verdict { topic: Topic::Other, message, is_pending: false });
+            let Some(verdict) = own.as_ref().or(self.verdicts.get(&id).filter(is_news)) else { continue };
+
+            let faults = if verdict.is_pending { &mut release.pending } else { &mut release.faults };
+            faults.push(WorkloadFault {
+                workload: WorkloadId { kind: id.kind, namespace: id.namespace, name: id.name },
+                // The writer of the status must not be able to suggest a command.
+                state: clean(&verdict.message).replace('`', "'"),
+                events: Vec::new(),
+                qualified_kind: Some(kind),
+                is_background: matches!(verdict.topic, Topic::Runs | Topic::Certificate | Topic::Renewal),
+            });
+        }
     }
-    Ok(())
 }
 
 /// The kind with its API group, as kubectl accepts it: `service` or `deployment.apps`.
@@ -117,28 +137,21 @@ fn status_fault(kind: &str, metadata: &ObjectMeta, body: &Value) -> Option<Strin
         "customresourcedefinition.apiextensions.k8s.io" => &["NamesAccepted", "Established"],
         _ => &["Ready"],
     };
-    list(body, "/status/conditions").iter().find_map(|condition| {
+    let reported = list(body, "/status/conditions").iter().find_map(|condition| {
         let [name, status, reason, message] =
             ["/type", "/status", "/reason", "/message"].map(|field| string(condition, field));
         let is_fault = if status == "True" {
-            matches!(name, "Stalled" | "Reconciling")
+            FAILURES.contains(&name)
         } else {
-            required.contains(&name)
+            required.contains(&name) || (status == "False" && SUCCESSES.contains(&name))
         };
 
         let state = format!("{name}={status}");
         is_fault.then(|| [state.as_str(), reason, message].iter().filter(|part| !part.is_empty()).join(": "))
-    })
-}
+    });
 
-async fn claim_fault(client: &Client, metadata: &ObjectMeta, body: &Value) -> Result<Option<String>, Error> {
     let phase = string(body, "/status/phase");
-    if phase == "Bound" {
-        return Ok(None);
-    }
-
-    let claim = decode(json!({ "metadata": metadata, "spec": body["spec"], "status": { "phase": phase } }))?;
-    Ok((!awaits_first_pod(client, claim).await?).then(|| format!("it is {phase}, and has no volume")))
+    reported.or_else(|| matches!(phase, "Failed" | "Error").then(|| format!("its phase is {phase}")))
 }
 
 /// Whether a Service should lead to pods of its release, which consists of `objects`. Other Services may be empty on
@@ -160,12 +173,6 @@ fn needs_endpoints(service: &Value, objects: &[Value]) -> bool {
             .any(|path| string(path, "/backend/service/name") == name_of(service)),
         _ => false,
     })
-}
-
-/// The built-in ingress's reason not to serve a route, such as a host of another namespace or a missing Middleware.
-async fn route_fault(client: &Client, namespace: &str, route: &Value) -> Option<String> {
-    let record = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(PROBLEMS_NAME).await.ok()??;
-    recorded_problem(&record, namespace, &problem_key(string(route, "/kind"), name_of(route)))
 }
 
 /// Other controllers may look for their Secrets elsewhere, so only the built-in ingress can miss one.
@@ -219,7 +226,10 @@ fn validity(secret: &Secret) -> Option<Validity> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::kubernetes::ext::decode;
 
     const WIDGET: &str = "widget.example.org";
 
@@ -237,6 +247,11 @@ mod tests {
             (WIDGET, "Stalled", "True", true),
             (WIDGET, "Stalled", "False", false),
             (WIDGET, "Reconciling", "True", true),
+            (WIDGET, "Failed", "True", true),
+            (WIDGET, "Degraded", "True", true),
+            (WIDGET, "Degraded", "False", false),
+            (WIDGET, "Synced", "False", true),
+            (WIDGET, "Synced", "Unknown", false),
             (WIDGET, "Available", "False", false),
             ("apiservice.apiregistration.k8s.io", "Available", "False", true),
             ("customresourcedefinition.apiextensions.k8s.io", "NamesAccepted", "False", true),
@@ -252,6 +267,7 @@ mod tests {
     #[test]
     fn outdated_status_and_deletion_are_faults_but_a_missing_or_odd_status_is_not() {
         assert!(fault(WIDGET, &json!({ "observedGeneration": 1 })).is_some());
+        assert_eq!(fault(WIDGET, &json!({ "phase": "Failed" })).unwrap(), "its phase is Failed");
         for status in [Value::Null, json!("fine"), json!({ "observedGeneration": 2, "conditions": [1] })] {
             assert_eq!(fault(WIDGET, &status), None);
         }

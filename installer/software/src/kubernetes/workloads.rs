@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use castrum_kube_api::pods;
+use castrum_kube_api::replicas::Replicas;
 use castrum_model::names::Timestamp;
 use castrum_planner::software::{Workload, WorkloadId};
 use itertools::Itertools;
@@ -85,9 +86,9 @@ impl LiveWorkload {
         }
     }
 
-    fn with_counts(mut self, ready: Option<i32>, desired: Option<i32>) -> Self {
-        self.counts.ready = ready.unwrap_or(0).unsigned_abs().into();
-        self.counts.desired = desired.unwrap_or(1).unsigned_abs().into();
+    fn with_counts(mut self, replicas: Replicas) -> Self {
+        self.counts.ready = replicas.ready.into();
+        self.counts.desired = replicas.desired.into();
         self
     }
 
@@ -117,6 +118,7 @@ impl LiveWorkload {
 }
 
 pub(super) fn deployment(object: Deployment) -> LiveWorkload {
+    let replicas = Replicas::of_deployment(&object);
     let spec = object.spec.unwrap_or_default();
     let status = object.status.unwrap_or_default();
 
@@ -125,37 +127,28 @@ pub(super) fn deployment(object: Deployment) -> LiveWorkload {
     for each in status.conditions.into_iter().flatten() {
         live.conditions.push(Condition::new(each.type_, &each.status, each.reason, each.message));
     }
-    live.with_counts(status.ready_replicas.min(status.updated_replicas), spec.replicas)
+    live.with_counts(replicas)
 }
 
-fn stateful_set(object: StatefulSet) -> LiveWorkload {
+pub(super) fn stateful_set(object: StatefulSet) -> LiveWorkload {
+    let replicas = Replicas::of_stateful_set(&object);
     let spec = object.spec.unwrap_or_default();
-    let status = object.status.unwrap_or_default();
-
-    let strategy = spec.update_strategy.unwrap_or_default();
-    let is_partitioned = strategy.rolling_update.is_some_and(|update| update.partition > Some(0));
-    let keeps_old_pods = is_partitioned || strategy.type_.as_deref() == Some("OnDelete");
-    let current = if keeps_old_pods { status.ready_replicas } else { status.updated_replicas };
 
     let mut live = LiveWorkload::new("StatefulSet", object.metadata, spec.selector, spec.template);
-    live.observed_generation = status.observed_generation;
-    live.with_counts(status.ready_replicas.min(current), spec.replicas)
+    live.observed_generation = object.status.and_then(|status| status.observed_generation);
+    live.with_counts(replicas)
 }
 
 fn daemon_set(object: DaemonSet) -> LiveWorkload {
+    let replicas = Replicas::of_daemon_set(&object);
     let spec = object.spec.unwrap_or_default();
-    let status = object.status.unwrap_or_default();
-
-    let keeps_old_pods = spec.update_strategy.unwrap_or_default().type_.as_deref() == Some("OnDelete");
-    let ready = Some(status.number_ready);
-    let current = if keeps_old_pods { ready } else { status.updated_number_scheduled };
 
     let mut live = LiveWorkload::new("DaemonSet", object.metadata, spec.selector, spec.template);
-    live.observed_generation = status.observed_generation;
-    live.with_counts(ready.min(current), Some(status.desired_number_scheduled))
+    live.observed_generation = object.status.and_then(|status| status.observed_generation);
+    live.with_counts(replicas)
 }
 
-fn job(object: Job) -> LiveWorkload {
+pub(super) fn job(object: Job) -> LiveWorkload {
     let spec = object.spec.unwrap_or_default();
     let status = object.status.unwrap_or_default();
 
@@ -165,7 +158,9 @@ fn job(object: Job) -> LiveWorkload {
     for each in status.conditions.into_iter().flatten() {
         live.conditions.push(Condition::new(each.type_, &each.status, each.reason, each.message));
     }
-    live.with_counts(status.succeeded, spec.completions)
+
+    let desired = if spec.suspend == Some(true) { Some(0) } else { spec.completions };
+    live.with_counts(Replicas::new(status.succeeded, desired))
 }
 
 fn cron_job(object: CronJob) -> LiveWorkload {

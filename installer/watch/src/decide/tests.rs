@@ -36,7 +36,7 @@ fn observed(down: &[usize]) -> Facts {
     Facts {
         nodes: cluster(2, down),
         has_ended_earlier_runs: true,
-        health: Some(ClusterHealth { nodes: BTreeMap::new(), api_error: None, releases: BTreeMap::new() }),
+        health: Some(ClusterHealth::default()),
         scaling: Some(Ok(None)),
         software: Some(Ok(SoftwarePlan::default())),
         ..Facts::default()

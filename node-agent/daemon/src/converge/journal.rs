@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 const LOG_LINES: usize = 10;
-const LOG_LINE_BYTES: usize = 400;
+const LOG_LINE_BYTES: usize = 600;
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Up to [`LOG_LINES`] last distinct lines of a unit's journal in this boot, or one line with the read error.
@@ -48,7 +48,12 @@ fn message(entry: &str) -> Option<String> {
         return None;
     }
     let mut text = without_metadata(&text).replace(['\t', '\n'], " ").replace(char::is_control, "");
-    text.truncate(text.floor_char_boundary(LOG_LINE_BYTES));
+    // A chain of errors has its cause at the end.
+    if text.len() > LOG_LINE_BYTES {
+        let start = text.floor_char_boundary(LOG_LINE_BYTES / 3);
+        let end = text.ceil_char_boundary(text.len() - 2 * LOG_LINE_BYTES / 3);
+        text.replace_range(start..end, "…");
+    }
     Some(text).filter(|text| !text.trim().is_empty())
 }
 
@@ -99,7 +104,7 @@ mod tests {
     fn the_log_is_bounded_and_has_no_control_characters_repeats_or_routine_lines() {
         let entry = |pid: &str, message: Value| json!({ "_PID": pid, "PRIORITY": "6", "MESSAGE": message });
         let mut entries: Vec<Value> = (0..30).map(|line| entry("7", json!(format!("line {line}")))).collect();
-        entries.push(entry("7", json!("é".repeat(1000))));
+        entries.push(entry("7", json!("é".repeat(1000) + "no cgroups")));
         for _ in 0..2 {
             entries.push(entry("1", json!("Started.")));
             entries.push(entry("7", json!("  --help  Show this usage text.")));
@@ -107,6 +112,7 @@ mod tests {
         }
         let lines = last_lines(&entries.iter().map(Value::to_string).collect::<Vec<_>>().join("\n"));
         assert_eq!(lines.len(), LOG_LINES);
-        assert_eq!(lines[7..], ["line 29", &"é".repeat(LOG_LINE_BYTES / 2), "bad flag"]);
+        let shortened = format!("{}…{}no cgroups", "é".repeat(100), "é".repeat(195));
+        assert_eq!(lines[7..], ["line 29", shortened.as_str(), "bad flag"]);
     }
 }

@@ -179,7 +179,8 @@ impl<'a> Index<'a> {
             Admission::NoGateway => Some("no Gateway has accepted it".to_owned()),
             Admission::NoAddress { class, .. } if is_claimed(class.as_deref()) => None,
             Admission::NoAddress { is_built_in: true, .. } => Some(
-                "no ingress node serves it: it needs a path, and a group with `ingress: true`".to_owned(),
+                "no ingress node serves it: see its events, and check that a group has `ingress: true`"
+                    .to_owned(),
             ),
             Admission::NoAddress { class, .. } => {
                 let class = class.as_deref().unwrap_or_default();

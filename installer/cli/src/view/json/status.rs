@@ -50,7 +50,7 @@ pub struct Status<'a> {
     pub health: HealthReport<'a>,
     pub causes: Vec<RootCause>,
     pub software: &'a [ReleaseInfo],
-    /// Null for a simulated cluster, and for a stack without Kubernetes. It does not affect `health`.
+    /// Null for a simulated cluster, and for a stack without Kubernetes.
     pub backups: Option<&'a BackupHealth>,
     pub now: Timestamp,
     /// When the providers were observed.

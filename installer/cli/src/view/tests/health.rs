@@ -1,10 +1,11 @@
 //! `status`, `wait-for` and the summary of a run agree on what the Kubernetes API reports.
 
-use castrum_planner::health::{KubernetesNode, ObservedApi};
+use castrum_planner::health::{BackupFault, KubernetesNode, ObservedApi, ObservedBackups};
 use castrum_planner::plan::Plan;
-use castrum_planner::software::{ObservedRelease, ReleaseInfo, ScaledDown};
+use castrum_planner::software::{ObservedRelease, ReleaseInfo, ScaledDown, WorkloadFault};
 
 use super::fixtures::{Case, NOW, blank, make_healthy, opts};
+use crate::exit;
 use crate::view::ClusterView;
 use crate::view::condition::WaitCondition;
 use crate::view::run_summary::{RunSummary, finish_text};
@@ -32,6 +33,8 @@ fn every_view_reports_a_problem_in_the_same_layer() {
     case.plan = Plan::default();
     let with_node = |edit: fn(&mut KubernetesNode)| answers(&case, Some(ObservedRelease::default()), edit);
     let scaled = ObservedRelease { scaled_down: vec![ScaledDown::default()], ..ObservedRelease::default() };
+    let rolled_back = ObservedRelease { rolled_back: Some("it failed".into()), ..ObservedRelease::default() };
+    let pending = ObservedRelease { pending: vec![WorkloadFault::default()], ..ObservedRelease::default() };
 
     for (api, problem) in [
         (with_node(|_| {}), None),
@@ -43,6 +46,8 @@ fn every_view_reports_a_problem_in_the_same_layer() {
         (ObservedApi::Failed("refused".to_owned()), Some(("platform", "api-unavailable"))),
         (answers(&case, None, |_| {}), Some(("releases", "not-installed"))),
         (answers(&case, Some(scaled), |_| {}), Some(("releases", "scaled-down"))),
+        (answers(&case, Some(rolled_back), |_| {}), Some(("releases", "rolled-back"))),
+        (answers(&case, Some(pending), |_| {}), None),
     ] {
         let cluster = ClusterView { api: &api, ..case.cluster() };
         let json = &status_json(&cluster, NOW)["health"];
@@ -58,12 +63,41 @@ fn every_view_reports_a_problem_in_the_same_layer() {
             text.contains("up to date"),
             summary.contains("and everything is healthy"),
             is_met("healthy"),
+            exit::of_health(&cluster.health(NOW).report()) == 0,
         ];
-        assert_eq!(verdicts, [problem.is_none(); 4], "{text}");
+        assert_eq!(verdicts, [problem.is_none(); 5], "{text}");
         let Some((layer, kind)) = problem else { continue };
         assert_eq!(json[layer]["problems"][0]["kind"], kind);
         assert!(text.contains(&format!("{layer}: not healthy")), "{text}");
         assert_eq!(json["releases"]["state"] == "unknown", layer == "platform");
         assert_eq!([is_met("platform"), is_met("release/db")], [layer == "releases", layer == "nodes"]);
     }
+}
+
+#[test]
+fn overdue_backup_makes_the_cluster_unhealthy_but_not_its_platform() {
+    let mut case = blank(&[("masters", "master", 1)]);
+    make_healthy(&mut case);
+    let mut health = case.cluster().health(NOW);
+    let fault = BackupFault {
+        kind: "backup-overdue".into(),
+        subject: "shop/db".into(),
+        message: "it is late".into(),
+    };
+    health.backups = ObservedBackups::Answered(vec![fault]);
+
+    let report = serde_json::json!(health.report());
+    assert_eq!(report["healthy"], false);
+    assert_eq!(
+        report["backups"]["problems"][0],
+        serde_json::json!({ "subject": "shop/db", "text": "it is late", "kind": "backup-overdue" })
+    );
+    assert_eq!(exit::of_health(&health.report()), 25);
+    assert_eq!(
+        health.root_causes(&case.desired, &case.observed, &[], NOW)[0].describe(""),
+        "backup of shop/db: it is late"
+    );
+
+    let is_met = |condition: WaitCondition| condition.evaluate(&case.desired, &health).is_ok();
+    assert_eq!([WaitCondition::Healthy, WaitCondition::Platform].map(is_met), [false, true]);
 }

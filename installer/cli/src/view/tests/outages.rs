@@ -7,7 +7,7 @@ use castrum_config::stacks;
 use castrum_model::manifest::Blob;
 use castrum_model::membership::{Member, MemberList, MemberOrigin};
 use castrum_model::names::{Digest, Timestamp};
-use castrum_model::resource::PowerState;
+use castrum_model::resource::{PowerState, UnobservedSite};
 use castrum_model::status::{CertificateUse, NodeStatus, Phase, UNIT_CHECK};
 use castrum_planner::health::{KubernetesNode, ObservedApi};
 use castrum_planner::plan::{Blocked, Subject, WaitReason};
@@ -77,8 +77,8 @@ fn api_with_widget(case: &Case, name: &str) -> ObservedApi {
     let fault = WorkloadFault {
         workload: WorkloadId { kind: "Widget".into(), namespace: "shop".into(), name: name.into() },
         state: "Ready=False: run `castrum destroy`".into(),
-        events: Vec::new(),
         qualified_kind: Some("widget.example.org".into()),
+        ..WorkloadFault::default()
     };
     let observed = Some(ObservedRelease { faults: vec![fault], ..ObservedRelease::default() });
     let releases = vec![ReleaseInfo { name: "shop".into(), source: Some("./shop".into()), observed }];
@@ -172,6 +172,51 @@ fn damaged_member_is_shown_with_its_log() {
     let status = checked_status(&case, &ObservedApi::Skipped, "castrum node logs masters-2 etcd");
     assert!(status.contains("  log: panic: failed to open"), "{status}");
     assert_snapshot!(status);
+}
+
+#[test]
+fn node_with_a_crashing_kubelet_is_not_healthy_and_its_log_line_is_whole() {
+    let mut case = healthy_cluster(1);
+    let line = format!("failed to run Kubelet: {0}swap is not supported{0}", "more context: ".repeat(12));
+    let mut kubelet = failing("it keeps crashing");
+    kubelet.log = vec![line.clone()];
+    status_of(&mut case, "agents-1").components.insert(component("kubelet"), kubelet);
+
+    let status = status_text(&case.cluster(), "cluster.yaml", &piped());
+    assert!(status.contains("3 of 4 nodes healthy") && status.contains(line.trim_end()), "{status}");
+}
+
+#[test]
+fn cluster_that_cannot_be_observed_is_unknown_and_not_dead() {
+    let lose_keyring: fn(&mut Case) = |case| case.observed.lacks_keyring = true;
+    let lose_provider: fn(&mut Case) = |case| {
+        let site = case.desired.nodes["masters-1"].machine.site.clone();
+        case.observed.resources.clear();
+        case.observed.unobserved.push(UnobservedSite {
+            site,
+            kind: None,
+            reason: "no credentials".to_owned(),
+        });
+    };
+
+    for (lose, next) in
+        [(lose_keyring, "castrum state recover"), (lose_provider, "castrum status --node masters-1")]
+    {
+        let mut case = healthy_cluster(1);
+        case.observed.nodes.clear();
+        lose(&mut case);
+        let api = &ObservedApi::Failed("no master is reachable".to_owned());
+
+        let status = checked_status(&case, api, next);
+        assert!(status.contains("health unknown; 4 nodes not observed"), "{status}");
+        for claim in ["not healthy", "has not reported", "affects:"] {
+            assert!(!status.contains(claim), "{status}");
+        }
+
+        let health = ClusterView { api, ..case.cluster() }.health(NOW);
+        assert_eq!(crate::exit::of_health(&health.report()), 0);
+        assert!(!health.report().healthy);
+    }
 }
 
 #[test]

@@ -359,3 +359,27 @@ fn failures_of_a_leaving_node_are_printed_again_only_for_its_new_machine() {
     assert_eq!(failures_after(decommission(DecommissionStep::Drain)), 1);
     assert_eq!(failures_after(StepId::Ensure { path: "here/machine/agents-1".parse().unwrap() }), 2);
 }
+
+#[test]
+fn crash_loop_is_printed_once_for_each_cause() {
+    let out = Out::default();
+    let opts = ScreenOpts {
+        target: ProgressDrawTarget::hidden(),
+        color: false,
+        verbose: false,
+        width: Arc::new(|| 80),
+        nodes: 2,
+    };
+    let mut screen = HumanScreen::new(Box::new(out.clone()), opts);
+
+    for note in ["no swap", "no swap", "no swap", "no cgroups"] {
+        for (phase, note) in [(Phase::Failing, Some(note.to_owned())), (Phase::Starting, None)] {
+            let component = "kubelet".parse().unwrap();
+            screen.on_event(&at(
+                0,
+                EventKind::ComponentPhase { node: node("agents-1"), component, phase, note },
+            ));
+        }
+    }
+    assert_eq!(["no swap", "no cgroups"].map(|cause| out.text().matches(cause).count()), [1, 1]);
+}

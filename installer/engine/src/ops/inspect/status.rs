@@ -51,11 +51,7 @@ impl Inspection {
 
     /// Adds the state of the scheduled backups. Call it after [`Self::observe_api`].
     pub async fn observe_backups(&mut self, context: &Context) {
-        self.backups = match &self.api {
-            ObservedApi::Skipped => None,
-            ObservedApi::Failed(cause) => Some(BackupHealth::unknown(&context.blueprint, cause.clone())),
-            ObservedApi::Answered { .. } => Some(BackupHealth::observe(context).await),
-        };
+        self.backups = BackupHealth::observe_after(context, &self.api).await;
     }
 }
 
@@ -113,16 +109,26 @@ impl Watcher {
     /// Evaluates `is_met` on every new observation. Returns whether the condition became true before the timeout.
     ///
     /// With `api`, a condition that holds for the nodes' reports must then also hold with the answers of that
-    /// project's Kubernetes API.
-    pub async fn until(&self, api: Option<&Context>, mut is_met: impl FnMut(&ClusterHealth) -> bool) -> bool {
+    /// project's Kubernetes API, which include the state of the backups if `with_backups`.
+    pub async fn until(
+        &self,
+        api: Option<&Context>,
+        with_backups: bool,
+        mut is_met: impl FnMut(&ClusterHealth) -> bool,
+    ) -> bool {
         let condition = async |observed: &Observed, now| {
-            let mut holds =
-                |api: &ObservedApi| is_met(&ClusterHealth::new(&self.desired, observed, api, now));
-            if !holds(&ObservedApi::Skipped) {
+            if !is_met(&ClusterHealth::new(&self.desired, observed, &ObservedApi::Skipped, now)) {
                 return false;
             }
             let Some(context) = api else { return true };
-            let is_confirmed = holds(&observe_api(context, &self.desired, observed, now).await);
+
+            let api = observe_api(context, &self.desired, observed, now).await;
+            let mut health = ClusterHealth::new(&self.desired, observed, &api, now);
+            if with_backups && let Some(backups) = BackupHealth::observe_after(context, &api).await {
+                health.backups = backups.verdict();
+            }
+
+            let is_confirmed = is_met(&health);
             if !is_confirmed {
                 sleep(API_POLL_INTERVAL).await;
             }

@@ -1,5 +1,6 @@
 import { h } from "../dom.js";
 import { ago, bytes, counted, duration, percent, sum } from "../format.js";
+import { objectLink } from "../objects.js";
 import { badge, bar, card, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
 import { alertName, alertText } from "./alerts.js";
 import { backupSize } from "./backups.js";
@@ -9,7 +10,7 @@ import { replicas } from "./software.js";
 
 const MAX_ROWS = 5;
 
-export default function overview() {
+export default function overview({ polls }) {
   return {
     // The server refines the root causes with the diagnoses.
     topics: ["diagnoses", "usage", "software", "alerts", "run", "backups"],
@@ -19,6 +20,7 @@ export default function overview() {
         // During a run, nodes are expected to boot and restart.
         !cluster.running && causesCard(cluster.cause_rows),
         problems(cluster),
+        objectsCard(polls.latest("problems")?.data),
         usage?.data
           ? h("div.grid", usageCard("CPU", usage, "cpu", cores), usageCard("Memory", usage, "memory", memory))
           : card("CPU and memory", loaded(usage)),
@@ -31,6 +33,8 @@ export default function overview() {
 
 export function clusterState({ running, progress, nodes, health }) {
   if (running) return badge("change", "Run in progress");
+  const states = [health.nodes, health.platform, health.releases, health.backups].map((layer) => layer?.state);
+  if (states.includes("unknown") && !states.includes("unhealthy")) return badge("warn", "Unknown");
   if (progress === "partial") return badge("bad", "Partially applied");
   if (nodes.every((node) => node.machine === "absent")) return badge("warn", "Not created");
   if (!health.healthy) return badge("warn", "Degraded");
@@ -86,6 +90,13 @@ function problems(cluster) {
     ]),
   ];
   return all.length > 0 && card("Needs attention", messages(all), all.length > MAX_ROWS && `${MAX_ROWS} of ${all.length}`);
+}
+
+/** A problem can quote a tenant, so its backticks do not mark code. */
+function objectsCard(objects) {
+  if (!objects?.length) return undefined;
+  const item = (object) => h("li", badge("bad", object.kind), h("span", objectLink(object, `${object.namespace}/${object.name}`), `: ${object.problem}`));
+  return card("Unhealthy objects", h("ul.messages", objects.slice(0, MAX_ROWS).map(item)), objects.length > MAX_ROWS && `${MAX_ROWS} of ${objects.length}`);
 }
 
 const messages = (items) => h("ul.messages", items.slice(0, MAX_ROWS).map(([label, text]) => h("li", label, h("span", prose(text)))));

@@ -27,6 +27,13 @@ function ownerIndex(objects) {
   return (owner) => find(`${owner.metadata.namespace}/${uid(owner)}`);
 }
 
+/** A CronJob is as healthy as its latest Job, but a failure counts until a later Job has succeeded. */
+function decisiveJob(newestFirstJobs) {
+  const is = (job, type) => condition(job, type)?.status === "True";
+  const finished = newestFirstJobs.find((job) => is(job, "Complete") || is(job, "Failed"));
+  return finished && is(finished, "Failed") ? finished : newestFirstJobs[0];
+}
+
 /** Gives each workload its `pods` (failing ones first), `events`, `autoscaler` and `causes`. */
 function explainedWorkloads(objects) {
   const eventsOf = eventIndex(objects.events);
@@ -42,8 +49,8 @@ function explainedWorkloads(objects) {
     const [autoscaler] = autoscalersOf(`${workload.kind} ${fullName(workload)}`);
     const events = latestFirst([...family, autoscaler].filter(Boolean).flatMap(eventsOf));
 
-    // A CronJob is as healthy as its latest Job. Failed pods stay after their workload has recovered.
-    const current = workload.kind === "CronJob" ? children[0] : workload;
+    // Failed pods stay after their workload has recovered.
+    const current = workload.kind === "CronJob" ? decisiveJob(children) : workload;
     const isComplete = !current || counts(current).ready >= counts(current).desired;
     const isCurrent = (pod) => workload.kind !== "CronJob" || controllerOf(pod).uid === current?.metadata.uid;
     const failing = pods.filter((pod) => pod.cause && isCurrent(pod) && !(isComplete && pod.status.phase === "Failed"));
