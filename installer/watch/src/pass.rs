@@ -60,7 +60,8 @@ impl AlertLog {
         let mut fired = pass.alerts.clone();
         fired.retain(|alert, message| {
             // Kubernetes needs longer than a heartbeat to notice a dead node, so the first diagnosis of one is not the last.
-            let is_diagnosis = matches!(alert, WatchAlert::NodeDown(_));
+            // A later patch release can fail for another reason.
+            let is_diagnosis = matches!(alert, WatchAlert::NodeDown(_) | WatchAlert::PatchFailed(_));
             self.firing.get(alert).is_none_or(|earlier| is_diagnosis && earlier != message)
         });
         self.firing.extend(pass.alerts.clone());

@@ -71,7 +71,10 @@ pub(crate) fn next_patch(facts: &Facts, now: Timestamp) -> NextPatch {
             continue;
         }
 
-        let unhealthy = health.releases.iter().filter(|(_, problems)| !problems.is_empty());
+        let unhealthy = health
+            .releases
+            .iter()
+            .filter(|(_, problems)| problems.iter().any(|problem| problem.fails_run(true)));
         let run = PatchRun {
             patch: patch.clone(),
             releases: releases.clone(),
