@@ -57,7 +57,7 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
     let at = written.iter().position(|line| *line == "administrators:").expect("the user's key is listed");
     let administrator = written.drain(at..at + 2).collect::<String>();
     assert!(administrator.contains(": ssh-ed25519 "), "{administrator}");
-    assert_eq!(written, blueprint.lines().take(7).collect::<Vec<_>>());
+    assert_eq!(written, blueprint.lines().take(8).collect::<Vec<_>>());
 
     let blueprint = with_test_version(&blueprint);
     world.write("cluster.yaml", &blueprint);

@@ -20,6 +20,9 @@ use crate::terminal::Terminal;
 use crate::view::findings::version_lines;
 use own_key::add_own_key;
 
+const WINDOW_NOTE: &str = "note: when security updates need it, nodes reboot in turn on Saturdays from 04:00 to 08:00 UTC; \
+    `maintenance` sets that window\n";
+
 pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     let path = global.file.display();
     if global.file != Path::new("-") && global.file.exists() {
@@ -48,6 +51,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     }
 
     let text = add_own_key(text, provider)?;
+    note(WINDOW_NOTE);
     if global.file == Path::new("-") {
         print(&text);
         return Ok(exit::SUCCESS);
@@ -76,6 +80,7 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
     };
     let text = Box::pin(ops::blueprint_for_hosts(&name, stack, hosts, &trusts)).await?;
     let text = add_own_key(text, "ssh")?;
+    note(WINDOW_NOTE);
 
     if global.file == Path::new("-") {
         print(&text);
@@ -155,6 +160,7 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     Ok(template
         .replace("@groups@", &groups)
         .replace("@about@", site)
+        .replace("@maintenance@", ops::MAINTENANCE_SECTION)
         .replace("@provider@", provider)
         .replace("@name@", name.as_str()))
 }
@@ -219,6 +225,9 @@ timeouts:
 # Additional SSH public keys that may log in to the nodes as the user `castrum`.
 access:
   authorizedKeys: []
+
+# When nodes may reboot for their security updates, one at a time: for four hours from this time, in UTC.
+@maintenance@
 ";
 
 const PROVISIONED_GROUPS: &str = "\
@@ -354,6 +363,7 @@ mod tests {
             );
             assert!(!text.contains('@') && text.contains("name: first\n"), "{text}");
             let blueprint = verdict.blueprint.expect("a blueprint");
+            assert!(blueprint.maintenance_window().is_some(), "{provider}");
             assert!(blueprint.sites.values().all(|site| site.provider == provider));
         }
     }

@@ -31,6 +31,9 @@ const SPARE_NETWORKS: [&str; 3] = ["10.192.0.0/10", "172.16.0.0/12", "100.64.0.0
 /// The receiver in every new blueprint for real machines. `apply` needs its URL, so no cluster is silent by mistake.
 pub const ALERTS_SECTION: &str = r#"alerts: { webhook: "env:ALERTS_WEBHOOK" }"#;
 
+/// The window in every new blueprint. It follows the default backup, and ends before the default test restore.
+pub const MAINTENANCE_SECTION: &str = r#"maintenance: { schedule: "0 4 * * SAT" }"#;
+
 const EXAMPLES: &str = r#"# https: { email: ops@example.org }
 # backup: { to: s3://my-backups, schedule: "0 3 * * *" }
 # software: { db: { chart: castrum/postgresql } }
@@ -160,7 +163,7 @@ fn compose(
         lines.push(format!("stack:\n  {}", choice.join("\n  ")));
     }
 
-    lines.push(ALERTS_SECTION.to_owned());
+    lines.extend([ALERTS_SECTION, MAINTENANCE_SECTION].map(str::to_owned));
 
     let text = format!("{}\n{EXAMPLES}", lines.join("\n"));
     document::fmt::format(&document::read("the new blueprint", text.as_bytes())).map_err(Error::invalid)
@@ -316,6 +319,7 @@ sites:
 groups:
   servers: { role: master, schedulable: true, ingress: true, machines: [{ address: vps1.example.org }] }
 alerts: { webhook: \"env:ALERTS_WEBHOOK\" }
+maintenance: { schedule: \"0 4 * * SAT\" }
 ";
         assert_eq!(valid_blueprint(vec![host(1)]), [expected, EXAMPLES].concat());
     }

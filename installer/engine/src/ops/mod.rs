@@ -32,7 +32,7 @@ pub use image::{
     ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, delete_image_as_user, list_images,
     list_images_as_user, push_image, push_image_as_user,
 };
-pub use init::{ALERTS_SECTION, blueprint_for_hosts, check_new_blueprint};
+pub use init::{ALERTS_SECTION, MAINTENANCE_SECTION, blueprint_for_hosts, check_new_blueprint};
 pub use inspect::explain::{explain_settings, explain_stack_setting};
 pub use inspect::journal::{JournalWatch, find_run, journal_project, read_events};
 pub use inspect::logs::{LogLine, LogQuery, search_logs, search_logs_in_api};
