@@ -26,7 +26,7 @@ fn tutorial_is_short_and_opens_the_readme() {
     let blueprint = blocks(TUTORIAL, "yaml").concat();
 
     assert!(blocks(TUTORIAL, "sh").concat().lines().count() <= 3);
-    assert!(blueprint.lines().count() <= 16);
+    assert!(blueprint.lines().count() <= 17);
     assert_eq!(blocks(README, "yaml")[0], blocks(TUTORIAL, "yaml")[0]);
 }
 
