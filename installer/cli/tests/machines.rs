@@ -51,7 +51,10 @@ impl Project {
     }
 
     fn power(&self, node: &str) -> Value {
-        self.json(&format!("status --node {node}"))["resource"]["machine"]["power"].clone()
+        let output = program::castrum(self.0.path(), &["status", "--node", node, "-o", "json"]);
+        let status: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!(output.status.code(), Some(if status["healthy"] == true { 0 } else { 22 }), "{status:#}");
+        status["resource"]["machine"]["power"].clone()
     }
 }
 
@@ -187,7 +190,7 @@ fn stages_appear_in_the_terminal_the_journal_and_the_status() {
 fn node_that_does_not_boot_is_diagnosed_with_its_stage_console_and_a_hint() {
     let project = Project::new(1, "{ console: true, faults: { neverBoots: [agents-2] } }");
     let summary = project.run("apply --yes", 30).stderr;
-    let status = project.run("status --node agents-2", 0).stdout;
+    let status = project.run("status --node agents-2", 22).stdout;
     for expected in [
         "Boot of agents-2: stopped at stage `cloud-init`",
         "| simulated: booting from the root disk",

@@ -187,7 +187,11 @@ fn problems_of_one_claim_fire_and_clear(world: &TestCluster, bucket: &Bucket) {
     let watch = world.start(&["watch", "--interval=5s"]);
     await_alerts(&watch, "firing", &subject);
     let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
-    assert_printed(&status, &[&format!("! {subject}: the annotation"), "has failed its test"]);
+    assert_printed(
+        &status,
+        &[&format!("! {subject}: the annotation"), "has failed its test", "backups not healthy"],
+    );
+    assert_eq!(status.code, 25, "{}", status.tail());
     assert_eq!(subjects_with_problems(world), [subject.as_str(); 2]);
     await_backups_after(world, bucket, &time);
 

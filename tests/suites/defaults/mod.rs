@@ -3,6 +3,7 @@
 
 mod alerts;
 mod exposure;
+mod health;
 mod loss;
 mod os_updates;
 mod patches;
@@ -23,6 +24,7 @@ fn defaults_are_right_and_safe() {
         &[setup("apply", &apply)][..],
         alerts::SCENARIOS,
         exposure::SCENARIOS,
+        health::SCENARIOS,
         loss::SCENARIOS,
         patches::SCENARIOS,
         text::SCENARIOS,

@@ -67,8 +67,9 @@ fn declare(world: &TestCluster, name: &str, objects: &[Value]) {
 }
 
 fn health(world: &TestCluster) -> Value {
-    let mut status: Value =
-        serde_json::from_str(&world.run_ok(&["status", "-o", "json"]).stdout).expect("JSON");
+    let ran = world.start(&["status", "-o", "json"]).wait(SETTLE_TIMEOUT);
+    let mut status: Value = serde_json::from_str(&ran.stdout).expect("JSON");
+    assert_eq!(ran.code == 0, status["health"]["healthy"] == true, "{}", ran.tail());
     status["health"].take()
 }
 

@@ -224,7 +224,10 @@ fn apply_reports_the_unready_node(world: &TestCluster) {
     let ran = world.apply();
     assert_eq!(ran.code, 23, "{}", ran.tail());
     assert!(printed(&ran, "masters-1: its Node reports NotReady"), "{}", ran.tail());
-    assert!(printed(&world.run_ok(&["status"]), "cause: masters-1: its Node reports NotReady"));
+
+    let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+    assert_eq!(status.code, 22, "{}", status.tail());
+    assert!(printed(&status, "cause: masters-1: its Node reports NotReady"));
 }
 
 /// Network providers install themselves with pods on the host's network, so these must run already.

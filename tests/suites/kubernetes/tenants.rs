@@ -15,7 +15,7 @@ use super::commands::{declare_shop, destroy_despite_attacks, install};
 use super::http::{create_server_certificate, curl, curl_from, through_ingress};
 use super::workloads::{CHANGE_TIMEOUT, await_event, await_page, start_pod, web_pod};
 use super::{Step, apply, printed, run_independent_steps};
-use crate::world::{TestCluster, ok_if, poll_until};
+use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 1)];
@@ -97,7 +97,7 @@ fn hostile_tenant_gains_nothing() {
 
 /// The sentences under `refusals` in the JSON of `status`.
 fn reported_refusals(world: &TestCluster) -> String {
-    let status = world.run_ok(&["status", "-o", "json"]).stdout;
+    let status = world.start(&["status", "-o", "json"]).wait(SETTLE_TIMEOUT).stdout;
     serde_json::from_str::<Value>(&status).expect("JSON")["refusals"].to_string()
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::world::TestCluster;
+use crate::world::{APPLY_TIMEOUT, TestCluster};
 
 const PAGE: &str = include_str!("../../../docs/runbooks.md");
 
@@ -14,7 +14,7 @@ pub(crate) fn run(world: &TestCluster, alert: &str, node: &str) {
 /// Runs the commands of the alert's block with this `index`, from 0. Each must succeed.
 pub(super) fn run_block(world: &TestCluster, alert: &str, index: usize, node: &str) {
     for line in block(alert, index).lines() {
-        world.run_ok(&arguments(&line.replace("NODE", node)));
+        run_line(world, line, node);
     }
 }
 
@@ -25,9 +25,16 @@ pub(super) fn run_others(world: &TestCluster, skipped: &str, node: &str) {
     let mut seen = BTreeSet::new();
     for line in alerts.flat_map(|alert| block(alert, 0).lines()) {
         if seen.insert(line) {
-            world.run_ok(&arguments(&line.replace("NODE", node)));
+            run_line(world, line, node);
         }
     }
+}
+
+/// `status` has done its work also if it finds a fault.
+fn run_line(world: &TestCluster, line: &str, node: &str) {
+    let ran = world.start(&arguments(&line.replace("NODE", node))).wait(APPLY_TIMEOUT);
+    let has_found_fault = line.starts_with("castrum status") && matches!(ran.code, 22 | 25);
+    assert!(ran.code == 0 || has_found_fault, "`{line}` failed\n{}", ran.tail());
 }
 
 /// The arguments of the command in the alert's second block, followed by `--yes`.

@@ -30,8 +30,10 @@ pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
     world.apply_ok();
 
     poll_until(ORDER_TIMEOUT, "`status` to give the CA's reason", || {
-        let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).stderr;
-        if status.contains("www.example.org") && status.contains("refused") { Ok(()) } else { Err(status) }
+        let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+        let has_reason = status.stderr.contains("www.example.org") && status.stderr.contains("refused");
+        let is_unhealthy = status.code == 25 && status.stdout.contains("cause: release web: Ingress/web");
+        if has_reason && is_unhealthy { Ok(()) } else { Err(status.tail()) }
     });
     let without_certificate = internet.curl(
         "--output /dev/null --write-out %{redirect_url} --connect-to ::vps.example.org: http://www.example.org/",

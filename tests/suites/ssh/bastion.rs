@@ -12,6 +12,7 @@ use crate::world::{
 
 const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 const PREFLIGHT_FAILED: i32 = 11;
+const UNHEALTHY: i32 = 22;
 const OTHER_HOST_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz";
 
@@ -72,7 +73,7 @@ fn backup_uses_one_session(world: &TestCluster, gate: &ExistingHosts) {
 }
 
 fn changed_host_key_is_reported(world: &TestCluster, gate: &ExistingHosts) {
-    assert_wrong_host_key_is_reported(world, gate, &["status"], 0);
+    assert_wrong_host_key_is_reported(world, gate, &["status"], UNHEALTHY);
     assert_wrong_host_key_is_reported(
         world,
         gate,

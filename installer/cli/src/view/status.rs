@@ -96,7 +96,11 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
     let unknown = health.nodes.values().filter(|node| node.is_unknown()).count();
     let observed = health.nodes.len() - unknown;
     if observed > 0 || unknown == 0 {
-        let healthy = health.nodes.values().filter(|node| node.is_healthy()).count();
+        // A component that only the blueprint has so far is a pending change.
+        let works = |node: &&NodeHealth| {
+            node.problems.is_empty() && node.components.iter().all(|each| each.phase.is_none())
+        };
+        let healthy = health.nodes.values().filter(works).count();
         parts.push(format!("{healthy} of {} healthy", counted(observed, "node")));
     }
     if unknown > 0 {

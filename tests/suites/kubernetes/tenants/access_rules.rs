@@ -41,7 +41,7 @@ fn deploy_web(world: &TestCluster, namespace: &str, node: &str) -> String {
 #[track_caller]
 fn await_status_warning(world: &TestCluster, text: &str, is_expected: bool) {
     poll_until(CHANGE_TIMEOUT, &format!("a healthy status in which `{text}` is {is_expected}"), || {
-        let status = world.run_ok(&["status", "-v"]);
+        let status = world.start(&["status", "-v"]).wait(SETTLE_TIMEOUT);
         let matches = printed(&status, text) == is_expected && printed(&status, "platform: healthy");
         if matches { Ok(()) } else { Err(status.tail()) }
     });

@@ -175,7 +175,8 @@ async fn aws_example_survives_kills_without_duplicates_and_destroys_cleanly() {
     assert!(twice.is_empty() && parts.len() > RESOURCES, "{twice:?} of {parts:#?}");
     let (again, _) = project.run(0, "plan aws.yaml");
     assert!(again.contains("0 resources to create, 0 to change, 0 to remove"), "{again}");
-    let status = project.run(0, "status -f aws.yaml").1;
+    // The emulated machines run no node agent.
+    let status = project.run(22, "status -f aws.yaml").1;
     assert!(status.contains("masters-1") && status.contains("agents-1"), "{status}");
 
     let vpc = project.emulator.labelled("cloud/network/nodes", "vpc").await.remove(0);
