@@ -63,12 +63,11 @@ impl Tool {
 
         // The key has the URL, so that the mirror of one blueprint cannot supply the programs of another.
         let key = Digest::of_json(&("tool", &source.url, source.file.path_in(version)));
-        let pin = match cache.cached_result(&key) {
-            Some(pin) => pin,
-            None => {
-                source.signature = signature_of(&source.file.project);
-                UpstreamClient::new(MirrorTrust::Full).pin(cache, &source, version).await?
-            }
+        let pin = if let Some(pin) = cache.cached_result(&key) {
+            pin
+        } else {
+            source.signature = signature_of(&source.file.project);
+            UpstreamClient::new(MirrorTrust::Full).pin(cache, &source, version).await?
         };
         let program = archived_program(cache, source.archive(&pin), &source.file.package).await?;
         cache.record_result(&key, &pin)?;

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use castrum_software::{checksums, post_render};
+use castrum_software::post_render;
 
 /// Planning a large cluster makes millions of small allocations, on which glibc's allocator spends a quarter of the time.
 #[cfg(target_os = "linux")]

@@ -221,7 +221,7 @@ impl ClusterRecord {
         }
         match target {
             PatchTarget::Stack(_) => {
-                pins.previous_version = pins.stack.as_ref().map(|stack| stack.version.clone())
+                pins.previous_version = pins.stack.as_ref().map(|stack| stack.version.clone());
             }
             PatchTarget::Image(name) => {
                 let image = pins.software.images.get(name).cloned();

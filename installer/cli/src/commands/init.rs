@@ -16,6 +16,7 @@ use castrum_project::version_notes::{ClusterAge, support_notes};
 use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, print};
+use crate::random::random_key;
 use crate::terminal::Terminal;
 use crate::view::findings::version_lines;
 use own_key::add_own_key;
@@ -59,6 +60,9 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     write_blueprint(&global.file, &text)?;
     note(&version_lines(support_notes(&stack, version, ClusterAge::New, jiff::Timestamp::now())));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
+    if text.contains(ops::ALERTS_SECTION) {
+        note(&receiver_help()?);
+    }
     Ok(exit::SUCCESS)
 }
 
@@ -87,12 +91,23 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
     } else {
         write_blueprint(&global.file, &text)?;
         note(&format!("created `{}`\n", global.file.display()));
+        note(&receiver_help()?);
     }
 
     let checked = Box::pin(ops::check_new_blueprint(&global.file, &text, &terminal)).await;
     checked.map_err(|error| error.hint("afterwards, check again with `castrum preflight`"))?;
     note("every host meets the requirements; review the blueprint, then run `castrum apply`\n");
     Ok(exit::SUCCESS)
+}
+
+/// Offers a topic that cannot be guessed. It gets no alert unless the user chooses it.
+fn receiver_help() -> Result<String, Error> {
+    Ok(format!(
+        "alerts go to the URL in $ALERTS_WEBHOOK: a webhook of Slack, Mattermost, Discord or Teams, a Telegram bot or an ntfy topic\n\
+         hint: to use the public service ntfy.sh, which needs no account, subscribe to this topic in its app, and keep this line:\n  \
+         export ALERTS_WEBHOOK=https://ntfy.sh/castrum-{}\n",
+        random_key()?
+    ))
 }
 
 /// The name of the directory of `file`, if a cluster can have it.
@@ -157,7 +172,12 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
         _ => TEMPLATE.to_owned(),
     };
 
+    let is_trial = matches!(provider, "local" | "sim");
+    let alerts =
+        if is_trial { String::new() } else { format!("\n{ALERTS_COMMENT}\n{}\n", ops::ALERTS_SECTION) };
+
     Ok(template
+        .replace("@alerts@\n", &alerts)
         .replace("@groups@", &groups)
         .replace("@about@", site)
         .replace("@maintenance@", ops::MAINTENANCE_SECTION)
@@ -171,6 +191,8 @@ const PACKAGED_STACK: &str = "stack:
   # This version needs only the package registries. Without this line, a new cluster gets a maintained release from upstream.
   version: @version@
 ";
+const ALERTS_COMMENT: &str =
+    "# The receiver of alerts. `castrum explain alerts` describes the others, such as e-mail.";
 const SIZE: &str = "    size: { cpus: 2, memory: 4GiB, disk: 20GiB }\n";
 const SITE: &str = "  here: { provider: @provider@ }\n";
 /// The site of a cloud. `@settings@` stands for the lines that differ between the clouds.
@@ -225,6 +247,7 @@ timeouts:
 # Additional SSH public keys that may log in to the nodes as the user `castrum`.
 access:
   authorizedKeys: []
+@alerts@
 
 # When nodes may reboot for their security updates, one at a time: for four hours from this time, in UTC.
 @maintenance@
@@ -365,6 +388,7 @@ mod tests {
             let blueprint = verdict.blueprint.expect("a blueprint");
             assert!(blueprint.maintenance_window().is_some(), "{provider}");
             assert!(blueprint.sites.values().all(|site| site.provider == provider));
+            assert_eq!(blueprint.alerts.has_receiver(), !["local", "sim"].contains(&provider), "{provider}");
         }
     }
 

@@ -75,7 +75,7 @@ async fn check(sources: &PatchSources, available: &mut BTreeSet<String>) -> bool
             match download(url).await {
                 Ok(found) => available.extend(found.map(|_| project.clone())),
                 Err(error) => {
-                    errors.push(error.context(format!("failed to look for a patch release of {project}")))
+                    errors.push(error.context(format!("failed to look for a patch release of {project}")));
                 }
             }
         }
