@@ -1,6 +1,6 @@
 //! The post-renderer that Helm runs on every release. It marks the objects whose deletion would delete data, so that
-//! Helm keeps them when an upgrade or an uninstall removes them from the release. It also refuses output that is too
-//! large, before Helm expands its aliases.
+//! Helm keeps them when an upgrade or an uninstall removes them from the release. It also keys the pods' checksums, and
+//! refuses output that is too large before Helm expands its aliases.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -10,6 +10,7 @@ use castrum_input::{YamlBudget, in_file};
 use serde_json::Value;
 
 use crate::chart::{documents, parse_document};
+use crate::checksums;
 use crate::kubernetes::manifest::{annotation, string};
 
 /// The hidden argument with which Helm starts the `castrum` program as its post-renderer.
@@ -25,7 +26,12 @@ pub(crate) const ERROR_FILE: &str = "error.txt";
 
 /// Returns the objects that Helm should install instead of the rendered ones in `input`.
 pub fn filter(input: impl Read) -> io::Result<String> {
-    let output = read_measured(input).and_then(|manifests| keep_data(&manifests).map_err(io::Error::other));
+    let output = read_measured(input).and_then(|mut manifests| {
+        if let Ok(key) = std::env::var(checksums::KEY_VARIABLE) {
+            manifests = checksums::with_key(&manifests, &key);
+        }
+        keep_data(&manifests).map_err(io::Error::other)
+    });
     if let (Err(error), Some(dir)) = (&output, std::env::var_os("HELM_PLUGIN_DIR")) {
         std::fs::write(Path::new(&dir).join(ERROR_FILE), error.to_string())?;
     }
