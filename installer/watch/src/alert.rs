@@ -4,8 +4,20 @@ use std::collections::BTreeMap;
 
 use castrum_kube_api::backups::ProblemKind;
 use castrum_model::names::{ComponentName, GroupName, NodeName};
-use castrum_planner::health::RootCause;
+use castrum_planner::health::{ReleaseProblem, RootCause};
 use castrum_state::text::clean;
+
+/// The kinds of which the masters find every fault.
+const JUDGED_KINDS: [&str; 8] = [
+    "CronJob",
+    "DaemonSet",
+    "Deployment",
+    "HorizontalPodAutoscaler",
+    "HTTPRoute",
+    "Ingress",
+    "PersistentVolumeClaim",
+    "StatefulSet",
+];
 
 /// A condition with its message.
 pub type Alert = (WatchAlert, String);
@@ -22,6 +34,9 @@ pub enum WatchAlert {
     ComponentUnhealthy(NodeName, ComponentName),
     ApiUnavailable,
     ReleaseUnhealthy(String),
+    /// The named release has only problems about which the masters alert.
+    #[strum(serialize = "release-unhealthy")]
+    ReleaseNotReady(String),
     RepairFailed,
     /// The named group cannot grow now.
     ScalingFailed(GroupName),
@@ -45,8 +60,24 @@ impl WatchAlert {
             Self::ScalingFailed(group) => Some(group.as_str()),
             Self::NodeDown(node) | Self::NodeUnhealthy(node) => Some(node.as_str()),
             Self::ReleaseUnhealthy(name) | Self::PatchFailed(name) => Some(name),
-            Self::ComponentUnhealthy(..) | Self::ApiUnavailable | Self::Backup(..) => None,
+            Self::ComponentUnhealthy(..)
+            | Self::ApiUnavailable
+            | Self::ReleaseNotReady(_)
+            | Self::Backup(..) => None,
         }
+    }
+
+    pub(crate) fn release(&self) -> Option<&str> {
+        if let Self::ReleaseUnhealthy(name) | Self::ReleaseNotReady(name) = self { Some(name) } else { None }
+    }
+}
+
+/// Whether one of the stack's rules fires for the problem, such as `ObjectNotReady`.
+pub(crate) fn has_alert_rule(problem: &ReleaseProblem) -> bool {
+    match problem {
+        ReleaseProblem::RolledBack { .. } => true,
+        ReleaseProblem::NotReady(fault) => JUDGED_KINDS.contains(&fault.workload.kind.as_str()),
+        _ => false,
     }
 }
 

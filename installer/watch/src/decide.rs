@@ -173,8 +173,8 @@ impl Decision {
         let Self { pass, memory, .. } = self;
         pass.alerts.extend(memory.health_alerts(health));
         merge_component_alerts(&mut pass.alerts, &facts.causes);
-        for (name, namespace) in &facts.namespaces {
-            if let Some(message) = pass.alerts.get_mut(&WatchAlert::ReleaseUnhealthy(name.clone())) {
+        for (alert, message) in &mut pass.alerts {
+            if let Some(namespace) = alert.release().and_then(|name| facts.namespaces.get(name)) {
                 *message = format!("{message} (in the namespace `{namespace}`)");
             }
         }

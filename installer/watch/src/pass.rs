@@ -7,7 +7,7 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::health::ClusterHealth;
 
 use crate::action::Repair;
-use crate::alert::{Alerts, WatchAlert};
+use crate::alert::{Alerts, WatchAlert, has_alert_rule};
 
 /// After repeated failures, a repair is retried every 2 to the power of this many passes.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
@@ -36,7 +36,7 @@ impl WatchPass {
         let is_down = |node: &NodeName| is_firing(&WatchAlert::NodeDown(node.clone()));
         let was_checked = match alert {
             WatchAlert::NodeDown(_) | WatchAlert::ApiUnavailable => self.has_checked_nodes,
-            WatchAlert::ReleaseUnhealthy(_) => self.has_checked_api,
+            WatchAlert::ReleaseUnhealthy(_) | WatchAlert::ReleaseNotReady(_) => self.has_checked_api,
             WatchAlert::NodeUnhealthy(node) => self.has_checked_api && !is_down(node),
             WatchAlert::ComponentUnhealthy(node, _) => self.has_checked_nodes && !is_down(node),
             _ => true,
@@ -133,8 +133,7 @@ impl Memory {
 
         let has_repaired = !pass.actions.is_empty();
         if has_repaired && !self.has_repaired {
-            let is_release = |alert: &WatchAlert| matches!(alert, WatchAlert::ReleaseUnhealthy(_));
-            self.unhealthy.retain(|alert| !is_release(alert) || pass.alerts.contains_key(alert));
+            self.unhealthy.retain(|alert| alert.release().is_none() || pass.alerts.contains_key(alert));
         }
         self.has_repaired = has_repaired;
     }
@@ -157,8 +156,14 @@ impl Memory {
             alerts.insert(WatchAlert::ApiUnavailable, format!("the Kubernetes API cannot be read: {error}"));
         }
         for (name, problems) in &health.releases {
-            let Some(problem) = problems.first() else { continue };
-            let alert = WatchAlert::ReleaseUnhealthy(name.clone());
+            let Some(problem) = problems.iter().min_by_key(|problem| has_alert_rule(problem)) else {
+                continue;
+            };
+            let alert = if has_alert_rule(problem) {
+                WatchAlert::ReleaseNotReady(name.clone())
+            } else {
+                WatchAlert::ReleaseUnhealthy(name.clone())
+            };
             if !problem.may_pass() {
                 self.unhealthy.insert(alert.clone());
             }
@@ -207,6 +212,22 @@ mod tests {
         assert_eq!(pass(&health), ["node-unhealthy", "component-unhealthy", "release-unhealthy"]);
         health.nodes.clear();
         assert_eq!(pass(&health), ["release-unhealthy"]);
+    }
+
+    #[test]
+    fn problem_about_which_the_masters_alert_is_only_printed() {
+        let rolled_back = ReleaseProblem::RolledBack { reason: String::new() };
+        for (problems, subject) in
+            [(vec![rolled_back.clone()], None), (vec![rolled_back, ReleaseProblem::Failed], Some("db"))]
+        {
+            let health =
+                ClusterHealth { releases: [("db".to_owned(), problems)].into(), ..ClusterHealth::default() };
+
+            let (alert, _) = Memory::default().health_alerts(&health).pop_first().unwrap();
+
+            assert_eq!(alert.name(), "release-unhealthy");
+            assert_eq!(alert.subject(), subject);
+        }
     }
 
     #[test]

@@ -152,6 +152,22 @@ tests:
           - {labels: '{alertname="HttpsCertificateMissing",name="web"}', value: 1}
           - {labels: '{alertname="ReleaseRolledBack",release="web"}', value: 1}
 
+  # A route that answers only 502 is at fault, but not one with some successes or with one short outage.
+  - interval: 1m
+    input_series:
+      - {series: 'castrum_route_info{job="cluster",route_uid="a",namespace="shop",kind="Ingress",name="wrong-port"}', values: 1+0x20}
+      - {series: 'castrum_route_info{job="cluster",route_uid="b",namespace="shop",kind="Ingress",name="flaky"}', values: 1+0x20}
+      - {series: 'castrum_route_info{job="cluster",route_uid="c",namespace="shop",kind="Ingress",name="restarted"}', values: 1+0x20}
+      - {series: 'traefik_router_requests_total{job="ingress",route_uid="a",code="502"}', values: 1+1x20}
+      - {series: 'traefik_router_requests_total{job="ingress",route_uid="b",code="502"}', values: 1+1x20}
+      - {series: 'traefik_router_requests_total{job="ingress",route_uid="b",code="200"}', values: 1+1x20}
+      - {series: 'traefik_router_requests_total{job="ingress",route_uid="c",code="502"}', values: 0 0 0 0 0 9+0x15}
+    promql_expr_test:
+      - expr: count by (name) (max_over_time(ALERTS{alertname="ObjectNotReady",alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{name="wrong-port"}', value: 1}
+
   # A planned reboot raises no alert for 15 minutes, and only the masters can announce one.
   - interval: 1m
     input_series:

@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::Result;
-use castrum_kube_api::verdicts::{self, HttpRoute, JOB_POD_SELECTOR, ObjectId, Verdicts, summarize};
+use castrum_kube_api::keys::HEALTH_ANNOTATION;
+use castrum_kube_api::verdicts::{self, HttpRoute, JOB_POD_SELECTOR, Judged, ObjectId, Verdicts, summarize};
 use castrum_kube_runtime::api;
 use castrum_kube_runtime::controller::{Cache, Controller};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
@@ -16,7 +17,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::jiff::Timestamp;
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt as _};
 use tokio::sync::watch;
 
 use super::label_value;
@@ -45,14 +46,31 @@ pub async fn export(client: &Client, page: watch::Sender<String>) -> Result<()> 
         controller.watch_all(client, summarize::<HttpRoute>),
         controller.watch(api::config_maps(client), "", summarize::<ConfigMap>),
     ];
+    let ingresses = controller.watch_all(client, route_series::<Ingress>);
+    let http_routes = controller.watch_all(client, route_series::<HttpRoute>);
 
     loop {
         if let Ok(lists) = caches.iter().map(Cache::list_custom).collect::<Result<Vec<_>>>() {
             let found = verdicts::judge(&lists.concat(), &BTreeSet::new(), Timestamp::now());
-            page.send_replace(series(&found)?);
+            let routes =
+                [&ingresses, &http_routes].map(|cache| cache.list_custom().unwrap_or_default().concat());
+            page.send_replace(series(&found)? + routes.concat().as_str());
         }
         tokio::time::sleep(INTERVAL).await;
     }
+}
+
+/// Names a route, whose requests the ingress counts by its UID.
+fn route_series<K: Judged>(route: &K) -> Option<String> {
+    if route.annotations().get(HEALTH_ANNOTATION).is_some_and(|value| value == "false") {
+        return None;
+    }
+
+    let uid = label_value(&route.uid()?);
+    let namespace = label_value(&route.namespace()?);
+    let kind = label_value(&K::kind(&()));
+    let name = label_value(&route.name_any());
+    Some(format!("castrum_route_info{{route_uid={uid},namespace={namespace},kind={kind},name={name}}} 1\n"))
 }
 
 fn series(found: &Verdicts) -> Result<String> {

@@ -22,6 +22,9 @@ use super::{Metadata, Sources};
 
 const HTTPS_PORT: u16 = 443;
 const MINUTES: u8 = 30;
+/// With no success, this many recent errors make a route faulty. The stack's rule for `castrum_object_fault` agrees.
+const MIN_ERRORS: u64 = 3;
+const RECENT_MINUTES: usize = 10;
 
 struct RouteKind {
     name: &'static str,
@@ -41,7 +44,7 @@ pub struct RouteReport {
     /// The name is like `ingress.shop`.
     metadata: Metadata,
     route_uid: String,
-    /// Why the ingress does not serve the route or a part of it, or lacks a certificate. Unlike an event, it ends with its cause.
+    /// Why the ingress does not serve the route or a part of it, lacks a certificate, or reaches no pod. Unlike an event, it ends with its cause.
     problem: Option<String>,
     certificates: Vec<HostCertificate>,
     requests: Option<Requests>,
@@ -65,6 +68,19 @@ struct Requests {
     /// Those with a status from 500.
     server_errors_per_minute: [u64; MINUTES as usize],
     by_status: BTreeMap<u16, u64>,
+}
+
+impl Requests {
+    /// Only requests show that ready pods do not listen on a Service's `targetPort`.
+    fn problem(&self) -> Option<String> {
+        let recent_errors: u64 = self.server_errors_per_minute.iter().rev().take(RECENT_MINUTES).sum();
+        let is_failing = recent_errors >= MIN_ERRORS && self.by_status.get(&502) >= Some(&MIN_ERRORS);
+        let has_succeeded = self.by_status.range(200..300).next().is_some();
+
+        let problem =
+            "its requests fail with 502: check that the pods listen on the targetPort of its Service";
+        (is_failing && !has_succeeded).then(|| problem.to_owned())
+    }
 }
 
 /// The fields of both kinds that a report needs.
@@ -136,13 +152,15 @@ pub async fn reports(sources: &Sources, namespace: Option<&str>) -> Result<Vec<R
         let failed_order =
             failed_orders.iter().find(|order| order.namespace == namespace && hosts.contains(&order.host));
         let refusal = recorded_problem(&problems, &namespace, &problem_key(route.kind, &name));
+        let counted = requests.as_mut().ok().map(|all| all.remove(&uid).unwrap_or_default());
+        let problem = refusal.or_else(|| failed_order.map(|order| order.message.clone()));
 
         let certificates = hosts.into_iter().map(with_certificate).collect();
         RouteReport {
-            problem: refusal.or_else(|| failed_order.map(|order| order.message.clone())),
+            problem: problem.or_else(|| counted.as_ref()?.problem()),
             metadata: Metadata { namespace, name: format!("{}.{name}", route.kind.to_lowercase()) },
             certificates,
-            requests: requests.as_mut().ok().map(|all| all.remove(&uid).unwrap_or_default()),
+            requests: counted,
             missing_requests: requests.as_ref().err().map(ToString::to_string),
             route_uid: uid,
         }
@@ -215,6 +233,19 @@ mod tests {
     use castrum_kube_runtime::api::from_yaml;
 
     use super::*;
+
+    #[test]
+    fn only_recent_gateway_errors_without_a_success_are_a_problem() {
+        for (minute, status, other_status, is_problem) in
+            [(29, 502, 308, true), (29, 502, 200, false), (29, 500, 308, false), (5, 502, 308, false)]
+        {
+            let mut requests =
+                Requests { by_status: [(status, 3), (other_status, 1)].into(), ..Requests::default() };
+            requests.server_errors_per_minute[minute] = 3;
+
+            assert_eq!(requests.problem().is_some(), is_problem, "{requests:?}");
+        }
+    }
 
     #[test]
     fn requests_are_added_up_by_minute_and_status() {
