@@ -8,6 +8,7 @@ use castrum_config::software::Release;
 use castrum_config::spelling::{Spellings, both_spellings, is_ambiguous, prints_as_typed};
 use castrum_model::diagnostic::quote;
 use castrum_software::chart::Chart;
+use castrum_software::helm::values::is_large_integer;
 use serde_json::{Map, Value};
 
 use crate::settings_schema::Schema;
@@ -17,6 +18,10 @@ const TEXT_MAPS: [&str; 6] = ["env", "envVars", "environment", "annotations", "l
 /// The same for lists.
 const TEXT_LISTS: [&str; 2] = ["args", "command"];
 const VERSIONS: [&str; 2] = ["tag", "version"];
+/// The endings of the names of credentials, and of maps with credentials.
+const SECRETS: [&str; 9] =
+    ["password", "passwd", "pass", "pwd", "passphrase", "secret", "token", "key", "pin"];
+const SECRET_MAPS: [&str; 5] = ["passwords", "secret", "secrets", "credentials", "stringData"];
 const MAX_PROBLEMS: usize = 100;
 
 pub struct Resolved {
@@ -175,6 +180,10 @@ impl<'a> Place<'a> {
         if has_type && !self.allows("string") {
             return Some(false);
         }
+        // As text, it stays out of Helm's arguments.
+        if is_large_integer(value) && self.may_be_secret() {
+            return Some(true);
+        }
 
         let allows_value = if value.is_boolean() {
             self.allows("boolean")
@@ -203,22 +212,26 @@ impl<'a> Place<'a> {
             return Some(false);
         }
 
-        let is_kubernetes_text = if self.is_item {
-            has_ending(self.name, &TEXT_LISTS)
-        } else {
-            has_ending(self.parent, &TEXT_MAPS)
-        };
         // An empty default often stands for an unset switch. A schema that allows two types overrules the default's type.
         let has_text_default = self.keyword("type").is_none()
             && self.default.as_str().is_some_and(|default| {
                 value.is_number() || (!default.is_empty() && is_ambiguous(text, value))
             });
-        if is_kubernetes_text || has_text_default {
+        if self.is_kubernetes_text() || has_text_default {
             return Some(true);
         }
 
         let native_ending = if value.is_boolean() { "enabled" } else { "mode" };
         has_ending(self.name, &[native_ending]).then_some(false)
+    }
+
+    fn is_kubernetes_text(self) -> bool {
+        if self.is_item { has_ending(self.name, &TEXT_LISTS) } else { has_ending(self.parent, &TEXT_MAPS) }
+    }
+
+    fn may_be_secret(self) -> bool {
+        let is_in_secret_place = has_ending(self.parent, &SECRET_MAPS) || self.is_kubernetes_text();
+        has_ending(self.name, &SECRETS) || (is_in_secret_place && !self.default.is_number())
     }
 }
 
@@ -293,6 +306,22 @@ mod tests {
                 "image": { "tag": "1.10" },
                 "db": { "enabled": false, "defaultMode": 256 },
                 "extraEnv": [{ "name": "A", "value": "no" }],
+            })
+        );
+    }
+
+    #[test]
+    fn long_number_that_may_be_a_password_is_text() {
+        let chart = chart("{ env: { LIMIT: 5 } }", &json!({}));
+        let values = "{ auth: { rootPassword: 12345678, timeout: 3600000 }, apiKey: 12345678901234567, \
+                      secrets: { A: 12345678 }, env: { DB: 12345678, LIMIT: 2000000 } }";
+        assert_eq!(
+            clear_values(values, &chart),
+            json!({
+                "auth": { "rootPassword": "12345678", "timeout": 3_600_000 },
+                "apiKey": "12345678901234567",
+                "secrets": { "A": "12345678" },
+                "env": { "DB": "12345678", "LIMIT": 2_000_000 },
             })
         );
     }

@@ -1,6 +1,6 @@
 //! Runs the `helm` program on this machine.
 
-pub(crate) mod values;
+pub mod values;
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};

@@ -36,7 +36,7 @@ const RENDERED_SAMPLES: usize = 200;
 const RUN_SAMPLES: usize = 50;
 
 /// Prints the arguments, the files and the environment, separated by NUL.
-const DUMP: &str = r#"{ printf '%s\0' "$@"; for file in /typed/*; do cat "$file"; printf '\0'; done; cat /proc/$$/environ; } | base64"#;
+const DUMP: &str = r#"{ printf '%s\0' "$@"; for file in /typed/*; do busybox cat "$file"; printf '\0'; done; busybox cat /proc/$$/environ; } | busybox base64"#;
 /// A variable that refers to a later one, and what the program gets.
 const REFERENCE: &str = "$(Z) $$(Z) $$$(Z) $(UNSET)";
 const EXPANDED: &str = "z $(Z) $z $(UNSET)";

@@ -114,11 +114,11 @@ fn node_versions(world: &TestCluster) -> String {
     )
 }
 
-/// The name and the UID of the release's Jobs and pods.
+/// Another run would have another UID or time. The pod is left out, because a drain deletes it.
 fn job_runs(world: &TestCluster) -> String {
     world.kubectl_line(
-        "get jobs,pods --selector=app.kubernetes.io/instance=seed --no-headers \
-         --output=custom-columns=NAME:.metadata.name,UID:.metadata.uid",
+        "get jobs --selector=app.kubernetes.io/instance=seed --no-headers \
+         --output=custom-columns=NAME:.metadata.name,UID:.metadata.uid,END:.status.completionTime",
     )
 }
 
@@ -129,7 +129,7 @@ fn create_with_old_version(world: &TestCluster) {
     world.write(OLD_VERSIONS, &node_versions(world));
 
     let runs = job_runs(world);
-    assert_eq!(runs.lines().count(), 2, "{runs}");
+    assert!(runs.lines().count() == 1 && !runs.contains("<none>"), "{runs}");
     world.write(OLD_JOBS, &runs);
 }
 

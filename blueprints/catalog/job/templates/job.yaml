@@ -21,7 +21,8 @@ spec:
       labels: {{- include "castrum.labels" . | nindent 8 }}
     spec: {{- include "job.spec" . | nindent 6 }}
 {{- else if $run.job }}
-{{ $run.job }}
+{{- /* Helm deletes this phrase from a template's output. A Job has it only within double quotes. */}}
+{{ replace "<no value>" `\u003cno value>` $run.job }}
 {{- else }}
 apiVersion: batch/v1
 kind: Job

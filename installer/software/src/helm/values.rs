@@ -26,6 +26,11 @@ pub(crate) fn document(values: &Map<String, Value>) -> String {
     document
 }
 
+/// Whether Helm gets `value` in an argument, which the machine's other users can read.
+pub fn is_large_integer(value: &Value) -> bool {
+    value.as_i64().is_some_and(|number| number.unsigned_abs() >= FIRST_WITH_EXPONENT)
+}
+
 /// Flags that set each large whole number again, because `--set` keeps it an integer. No flag shows one of the `secrets`.
 pub(super) fn integer_flags(values: &Map<String, Value>, secrets: &[String]) -> Result<Vec<String>, Error> {
     let mut collector = Collector { secrets, path: Vec::new(), flags: Vec::new(), bytes: 0 };
@@ -73,8 +78,7 @@ impl Collector<'_> {
     }
 
     fn scalar(&mut self, value: &Value) -> Result<(), Error> {
-        let is_large = value.as_i64().is_some_and(|number| number.unsigned_abs() >= FIRST_WITH_EXPONENT);
-        if !is_large || self.secrets.contains(&value.to_string()) {
+        if !is_large_integer(value) || self.secrets.contains(&value.to_string()) {
             return Ok(());
         }
 
