@@ -46,8 +46,13 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
     let [init, apply] = blocks(TUTORIAL, "sh")[..] else { panic!("the tutorial has two steps") };
     let blueprint = blocks(TUTORIAL, "yaml").concat();
 
+    // Each step has its own shell here, so both get the variables.
+    let (export, init) = init.split_once('\n').expect("two lines");
+    let export =
+        export.replace("URL", &webhook_url()).replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}"));
+
     stock_host::enable_ufw(internet);
-    let initialized = run_in_terminal(world, init);
+    let initialized = run_in_terminal(world, &format!("{export}\n{init}"));
     let rules = initialized.stdout.split('`').find(|quoted| quoted.contains("ufw prepend allow"));
     internet.hosts.exec(1, rules.unwrap_or_else(|| panic!("no command for ufw\n{}", initialized.tail())));
 
@@ -61,8 +66,7 @@ pub fn follow(world: &TestCluster, internet: &Internet) {
 
     let blueprint = with_test_version(&blueprint);
     world.write("cluster.yaml", &blueprint);
-    let apply = apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}")).replace("URL", &webhook_url());
-    let applied = run_in_terminal(world, &apply);
+    let applied = run_in_terminal(world, &format!("{export}\n{apply}"));
     assert_eq!(applied.code, 0, "{}", applied.tail());
     assert!(
         applied.stdout.contains("letsencrypt.org/repository"),
