@@ -95,6 +95,7 @@ impl HostConfig {
 
     /// Describes each entry of `files` that conflicts with another entry or another setting.
     pub(crate) fn file_conflicts(&self) -> Vec<String> {
+        let has_dns_servers = self.dns.as_ref().is_some_and(|dns| !dns.servers.is_empty());
         let mut conflicts = Vec::new();
         for path in self.files.iter().map(|file| file.path.as_str()) {
             let directory = format!("{path}/");
@@ -106,7 +107,7 @@ impl HostConfig {
             }
             let is_certificate = CA_PREFIXES.iter().any(|prefix| path.starts_with(prefix));
             let settings = [
-                ("dns", self.dns.is_some() && DNS_FILES.contains(&path)),
+                ("dns", has_dns_servers && DNS_FILES.contains(&path)),
                 ("ntp", self.ntp.as_ref().is_some_and(|ntp| !ntp.is_empty()) && NTP_FILES.contains(&path)),
                 ("caCertificates", !self.ca_certificates.is_empty() && is_certificate),
             ];

@@ -92,8 +92,8 @@ fn leads_to_public(machine: &ExistingMachine, site: &SiteName, pins: Option<&Pin
     let Some((node, _)) = pinned.hosts.iter().find(|(_, host)| is_same(host)) else { return listed };
 
     // A lock file has no node addresses. Without them, hosts that already run together keep their backend.
-    let runs_with_others =
-        pinned.hosts.len() > 1 && machine.private_address.is_none() && !pins.is_some_and(has_tunnel);
+    let has_others = pinned.hosts.len() > 1 || pins.is_some_and(|pins| pins.sites.len() > 1);
+    let runs_with_others = has_others && machine.private_address.is_none() && !pins.is_some_and(has_tunnel);
     let recorded = pinned.node_addresses.get(node).copied().map(is_public);
     recorded.or(listed).or(runs_with_others.then_some(false))
 }
@@ -205,6 +205,10 @@ mod tests {
         assert!(!switches(running(ONE, &["10.0.0.1"]), THREE));
         assert!(switches(running(THREE, &["203.0.113.1", "203.0.113.2", "203.0.113.3"]), THREE));
         assert!(!switches(running(THREE, &[]), THREE));
+
+        let mut with_second_site = running(ONE, &[]);
+        with_second_site.pins.sites.insert("cloud".parse().unwrap(), LockedSite::default());
+        assert!(!switches(with_second_site, THREE));
     }
 
     #[test]

@@ -117,6 +117,15 @@ fn tenant_runs_no_image_of_another_namespace(world: &TestCluster) {
         let refusal = attempt.expect_err("the image is refused");
         assert!(refusal.contains("castrum-images"), "{refusal}");
     }
+
+    // An operator creates pods in all namespaces, and has no access to the registry.
+    world.kubectl_line("create clusterrole pod-operator --verb=create --resource=pods");
+    world.kubectl_line("create clusterrolebinding pod-operator --clusterrole=pod-operator --user=operator");
+    let operated =
+        format!("--namespace=lodger --as=operator run operated --dry-run=server --image={FOREIGN}");
+    poll_until(SETTLE_TIMEOUT, "the operator's pod", || world.try_kubectl_line(&operated));
+
+    world.kubectl_line("delete clusterrole,clusterrolebinding pod-operator");
     world.kubectl_line("delete namespace lodger --wait=false");
 }
 

@@ -173,7 +173,7 @@ fn wording(finding: &PlanFinding) -> Wording {
         PlanFinding::Tunnel(TunnelChange::CarriesAllTraffic) => in_plan(&format!(
             "once WireGuard ({PORT}/udp) works on every node, all traffic between nodes moves into it, which cannot be \
              undone; that traffic stalls for a few seconds, and open connections through node ports are reset; nodes keep \
-             their addresses, and no pod restarts"
+             their addresses, and no pod restarts; to stay unencrypted, set `stack.settings.pod-network.backend` to `vxlan`"
         )),
         PlanFinding::Tunnel(TunnelChange::OpensToOtherSites) => in_plan(&format!(
             "for the nodes of other sites, the masters open {PORT}/udp, 6457/tcp and 7443/tcp to every address; each port \

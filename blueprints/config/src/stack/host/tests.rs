@@ -84,6 +84,12 @@ fn first_setting_changes_only_the_dependencies_of_components_that_have_none() {
 }
 
 #[test]
+fn search_domains_alone_leave_the_resolver_file_to_the_blueprint() {
+    let resolvers = "files: [{ path: /etc/resolv.conf, content: a }]";
+    stack(&blueprint("dns: { search: [a.example] }", resolvers).unwrap()).unwrap();
+}
+
+#[test]
 fn conflicting_settings_are_refused() {
     let file = |path| format!("files: [{{ path: {path}, content: a }}]");
     let outer = file("/etc/x");
