@@ -133,8 +133,7 @@ upstream:
       supported: "^1.3.3"
       signature:
         format: pgp
-        file: "v{version}/runc.keyring"
-        url: "https://github.com/opencontainers/runc/raw/v{version}/runc.keyring"
+        file: "runc-{version}/runc.keyring"
         # The signing keys in that file.
         signers:
           - B64E4955B29FA3D463F2A9062897FAD2B7E9446F

@@ -21,6 +21,8 @@ use super::{Archive, ArtifactError, Result, paths};
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// The memory limit of the xz decoder in bytes. `xz -9` needs 65 MiB, but a file can ask for 4 GiB.
 const MAX_XZ_MEMORY: u64 = 256 << 20;
+/// How many unpacked bytes [`text_in_tar`] reads. The sources of runc have 15 MB.
+const MAX_SEARCHED_BYTES: u64 = 64 << 20;
 
 /// How an archive's entry paths map to bundle paths.
 #[derive(Clone, Copy)]
@@ -68,6 +70,14 @@ fn decompress<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         }
         _ => Box::new(reader),
     })
+}
+
+/// The text of the file `path` in a tar, which may be compressed. `None` if the file is missing or damaged.
+pub(crate) fn text_in_tar(bytes: &[u8], path: &str) -> Option<String> {
+    let mut archive = tar::Archive::new(decompress(bytes).ok()?.take(MAX_SEARCHED_BYTES));
+    let mut entries = archive.entries().ok()?.map_while(io::Result::ok);
+    let entry = entries.find(|entry| *entry.path_bytes() == *path.as_bytes())?;
+    io::read_to_string(entry.take(MAX_SEARCHED_BYTES)).ok()
 }
 
 /// Adds the files of `archive`, which is stored at `path`: a program, a `.conda` package, or a tar that is plain or

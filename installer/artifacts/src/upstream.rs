@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::download::{Downloader, file_name};
 use super::openpgp::{SignedText, armored_keyring};
 use super::sigstore::{self, Signers};
+use super::unpack::text_in_tar;
 use super::{Archive, ArtifactError, Cache, Result};
 
 /// The environment variable with the URL of a mirror that has a directory for each project.
@@ -148,17 +149,25 @@ impl UpstreamClient {
         let sha256 = sha256.ok_or_else(|| unexpected(&url, format!("the SHA-256 of `{name}`")))?;
         let pin = source.pin_with(version, sha256);
 
-        let is_signed = match source.signature.as_ref().filter(|signature| signature.applies_to(version)) {
-            None => false,
-            Some(signature) => match self.verify(cache, source, signature, &pin, &checksums).await {
-                Err(ArtifactError::NotOnServer { .. }) if source.is_mirror => false,
-                result => result.map(|()| true)?,
-            },
+        let verified = match source.signature.as_ref().filter(|signature| signature.applies_to(version)) {
+            Some(signature) => self.verify(cache, source, signature, &pin, &checksums).await,
+            None if source.is_mirror => Err(ArtifactError::Unsigned { name: path.clone() }),
+            None => Ok(()),
         };
-        if source.is_mirror && !is_signed && self.trust == MirrorTrust::SignedOnly {
-            return Err(ArtifactError::Unsigned { name: path });
+
+        let accepts_unsigned = source.is_mirror && self.trust == MirrorTrust::Full;
+        match verified {
+            // An object store or a proxy may refuse the request for a file that it lacks.
+            Err(
+                ArtifactError::Unsigned { .. }
+                | ArtifactError::NotOnServer { .. }
+                | ArtifactError::Download { .. },
+            ) if accepts_unsigned => Ok(pin),
+            Err(ArtifactError::NotOnServer { .. }) if source.is_mirror => {
+                Err(ArtifactError::Unsigned { name: path })
+            }
+            result => result.map(|()| pin),
         }
-        Ok(pin)
     }
 
     /// Pins the newest patch release that follows `pinned`, or returns `pinned`.
@@ -201,10 +210,7 @@ impl UpstreamClient {
     ) -> Result<()> {
         let LockedPackage { version, sha256, .. } = pin;
         let path = source.file.path_in(version);
-        let url = match &signature.url {
-            Some(url) if !source.is_mirror => url.replace("{version}", version),
-            _ => source.url_of(&signature.file, version),
-        };
+        let url = source.url_of(&signature.file, version);
         let signers = || -> Result<Signers<'_>> {
             Ok(Signers {
                 authorities: sigstore::authorities(self.extra_authority.as_deref())?,
@@ -228,27 +234,45 @@ impl UpstreamClient {
                 signers()?.verify_attestation(sha256, &bundle)
             }
             SignatureFormat::Pgp => {
-                let keyring = armored_keyring(&self.read(cache, &url).await?);
+                let Some(archive_name) = source_archive(checksums) else {
+                    return Err(ArtifactError::Unsigned { name: path });
+                };
+                let checksums_url = source.url_of(&source.checksums, version);
+                let directory = checksums_url.trim_end_matches(|character: char| character != '/');
+                let archive = self.read_bytes(cache, &format!("{directory}{archive_name}")).await?;
+
+                // The checksums name no version, but the path of the keys in the signed archive does.
+                let keys = text_in_tar(&archive, &signature.file.replace("{version}", version));
+                let keyring = armored_keyring(&keys.unwrap_or_default());
                 let is_trusted =
                     |fingerprint: &str| signature.signers.iter().any(|signer| signer == fingerprint);
                 let text =
                     SignedText::parse(checksums).and_then(|signed| signed.verify(&keyring, is_trusted));
-                let signed = text.and_then(|text| find_checksum(&text, file_name(&path)));
-                (signed.as_ref() == Some(sha256))
-                    .then_some(())
-                    .ok_or("its checksum has no signature by a key of the project")
+
+                let signed_digest = |name: &str| find_checksum(text.as_deref()?, name);
+                let is_signed = signed_digest(file_name(&path)).as_ref() == Some(sha256)
+                    && signed_digest(archive_name) == Some(Digest::of(&archive));
+                is_signed.then_some(()).ok_or("its checksum has no signature by a key of the project")
             }
         };
         verdict.map_err(|why| ArtifactError::WrongSignature { name: path, why })
     }
 
     async fn read(&self, cache: &Cache, url: &str) -> Result<String> {
+        self.read_bytes(cache, url).await.map(String::from_utf8_lossy_owned)
+    }
+
+    async fn read_bytes(&self, cache: &Cache, url: &str) -> Result<Vec<u8>> {
         let staging = cache.staging()?;
         let path = staging.path().join("download");
         self.downloader.download_within(url, None, &path, castrum_input::limits::CONFIGURATION).await?;
-        let bytes = std::fs::read(&path).map_err(ArtifactError::file("read", &path))?;
-        Ok(String::from_utf8_lossy_owned(bytes))
+        std::fs::read(&path).map_err(ArtifactError::file("read", &path))
     }
+}
+
+/// The name of the archive of the sources in the output of `sha256sum`. It differs between the versions of runc.
+fn source_archive(checksums: &str) -> Option<&str> {
+    checksums.split_whitespace().find(|word| word.contains(".tar.")).map(file_name)
 }
 
 fn unexpected(url: &str, expected: String) -> ArtifactError {

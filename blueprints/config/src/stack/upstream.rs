@@ -50,8 +50,6 @@ pub struct ReleaseSignature {
     pub format: SignatureFormat,
     /// The path of the file that `format` needs, with `{version}` and `{path}`.
     pub file: String,
-    /// The URL of that file, with `{version}`, if only a mirror has it among the releases.
-    pub url: Option<String>,
     /// The identities in Sigstore's certificates, with `{version}`, or the fingerprints of PGP's signing keys in upper case.
     pub signers: Vec<String>,
     /// The identity provider in Sigstore's certificates.
@@ -74,7 +72,7 @@ pub enum SignatureFormat {
     Cosign,
     /// `file` is a Sigstore bundle with an in-toto statement.
     Attestation,
-    /// `file` has armored keys, and the checksum file has a cleartext signature.
+    /// The checksum file has a cleartext signature, and lists a tar of the sources. `file` is the armored keyring in that tar.
     Pgp,
 }
 

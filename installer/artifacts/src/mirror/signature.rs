@@ -38,3 +38,30 @@ pub(super) fn digest_of(release: &str, path: &str) -> Option<Digest> {
     let mut entries = lines.take_while(|line| line.starts_with(' ')).map(str::split_whitespace);
     entries.find(|words| words.clone().nth(2) == Some(path))?.next()?.parse().ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::mirror::DEBIAN_KEYS;
+
+    /// On other distributions, this checks only that the keys can be read.
+    #[test]
+    fn shipped_keys_verify_the_lists_that_apt_has_verified() {
+        let keyring = binary_keyring(DEBIAN_KEYS);
+        assert!(keyring.iter().filter(|key| !key.public_subkeys.is_empty()).count() >= 6);
+
+        let files = fs::read_dir("/var/lib/apt/lists").into_iter().flatten().flatten();
+        let releases = files.filter(|file| file.file_name().as_encoded_bytes().ends_with(b"_InRelease"));
+        let texts = releases.filter_map(|file| fs::read_to_string(file.path()).ok());
+        for signed in texts.filter(|text| field(text, "Origin:") == Some("Debian")) {
+            let suite = field(&signed, "Codename:").unwrap();
+            let release = verify(suite, &signed, DEBIAN_KEYS).unwrap();
+            assert!(digest_of(&release, "main/binary-amd64/Packages.xz").is_some(), "{suite}");
+
+            let forged = signed.replacen("Origin: Debian", "Origin: Other", 1);
+            assert!(verify(suite, &forged, DEBIAN_KEYS).is_err(), "{suite}");
+        }
+    }
+}

@@ -1,5 +1,7 @@
 //! Tests the signatures of upstream releases, which `openssl` and `gpg` create with keys of their own.
 
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::process::Command;
 
 use castrum_config::stack::{ReleaseSignature, SignatureFormat, UpstreamFile};
@@ -24,7 +26,6 @@ impl Release {
         let signature = ReleaseSignature {
             format,
             file: file.to_owned(),
-            url: None,
             signers: vec![signer.to_owned()],
             issuer: Some(ISSUER.to_owned()),
             since: Some("1.2.0".to_owned()),
@@ -101,21 +102,25 @@ async fn sigstore_signature_needs_the_right_authority_identity_issuer_and_conten
 
 #[tokio::test]
 async fn checksum_file_needs_the_signature_of_a_named_key() {
-    let mut release = Release::new(SignatureFormat::Pgp, "v{version}/keyring", "");
+    let mut release = Release::new(SignatureFormat::Pgp, "app-{version}/keyring", "");
     let fingerprint = release.shell(
-        "for name in other maintainer; do
+        "mkdir app-1.2.3
+        for name in other maintainer; do
             gpg --batch --passphrase '' --quick-generate-key $name ed25519 sign never
             gpg --list-keys $name
             gpg --armor --export $name
-        done >v1.2.3/keyring
+        done >app-1.2.3/keyring
+        tar -czf v1.2.3/app.tar.gz app-1.2.3
         gpg --list-keys --with-colons maintainer | grep ^fpr | cut -d: -f10",
     );
     release.source.signature.as_mut().unwrap().signers = vec![fingerprint];
-    let sign =
-        |key: &str| format!("cd v1.2.3; sha256sum app | gpg --local-user {key} --clearsign >app.sha256");
+    let sign = |key: &str| {
+        format!("cd v1.2.3; sha256sum app app.tar.gz | gpg --local-user {key} --clearsign >app.sha256")
+    };
     let forged = Digest::of(b"forged");
 
-    release.expect(":", "no signature by a key of the project").await;
+    let unsigned = "cd v1.2.3; sha256sum app app.tar.gz >app.sha256";
+    release.expect(unsigned, "no signature by a key of the project").await;
     release.expect(&sign("other"), "no signature by a key of the project").await;
     for edit in [format!("s/^.*  app$/{forged}  app/"), format!("1i {forged}  app")] {
         release.expect(&sign("maintainer"), "accepted").await;
@@ -123,6 +128,36 @@ async fn checksum_file_needs_the_signature_of_a_named_key() {
             .expect(&format!("sed -i '{edit}' v1.2.3/app.sha256"), "no signature by a key of the project")
             .await;
     }
+
+    release.expect(&sign("maintainer"), "accepted").await;
+    for replay in ["cp -r v1.2.3 v1.2.4", "mv app-1.2.3 app-1.2.4; tar -czf v1.2.4/app.tar.gz app-1.2.4"] {
+        release.shell(replay);
+        let verdict = release.verdict("1.2.4", MirrorTrust::Full).await;
+        assert!(verdict.contains("no signature by a key of the project"), "{replay}: {verdict}");
+    }
+}
+
+#[tokio::test]
+async fn mirror_may_refuse_the_request_for_a_signature_that_it_lacks() {
+    let mut release = Release::new(SignatureFormat::Cosign, "{path}", "release@example.org");
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    release.source.url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let digest = Digest::of(b"genuine");
+        for mut stream in listener.incoming().map_while(io::Result::ok) {
+            let lines = BufReader::new(&stream).lines().map_while(io::Result::ok);
+            let request: String = lines.take_while(|line| !line.is_empty()).collect();
+            let status = if request.contains(".sha256 ") { "200 OK" } else { "403 Forbidden" };
+            let response =
+                format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: 64\r\n\r\n{digest}");
+            stream.write_all(response.as_bytes()).unwrap();
+        }
+    });
+
+    assert_eq!(release.verdict("1.2.3", MirrorTrust::Full).await, "accepted");
+    assert!(release.verdict("1.2.3", MirrorTrust::SignedOnly).await.contains("app.sig"));
+    release.source.is_mirror = false;
+    assert!(release.verdict("1.2.3", MirrorTrust::Full).await.contains("app.sig"));
 }
 
 #[tokio::test]
