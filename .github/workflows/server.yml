@@ -55,7 +55,7 @@ jobs:
         working-directory: server
         run: |
           castrum init "$USER@$ADDRESS"
-          yq --inplace '.software = load("../tests/suites/server-vm/cluster.yaml").software | .sites[].host.packages = ["nfs-common"] | del(.alerts)' cluster.yaml
+          yq --inplace '.software = load("../tests/suites/server-vm/cluster.yaml").software | .sites[].host.packages = ["nfs-common"]' cluster.yaml
           castrum apply --yes
           castrum plan --detailed-exitcode
 

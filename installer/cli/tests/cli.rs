@@ -133,6 +133,21 @@ fn init_writes_a_valid_and_formatted_blueprint() {
 }
 
 #[test]
+fn init_sets_a_receiver_only_if_it_has_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let without = castrum(dir.path(), &["init", "--provider", "ssh"]);
+    let written = std::fs::read_to_string(dir.path().join("cluster.yaml")).expect("a blueprint");
+    assert!(text(&without.stderr).contains("no alert will arrive"), "{without:?}");
+    assert!(written.contains("\n# alerts: "), "{written}");
+    assert_eq!(code(&castrum(dir.path(), &["fmt", "--check"])), 0);
+
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_castrum"));
+    command.args(["init", "--provider", "ssh", "-"]).env_clear().env("HOME", dir.path());
+    let with = command.env("ALERTS_WEBHOOK", "https://chat.example.org/hook").output().expect("castrum runs");
+    assert!(text(&with.stdout).contains("\nalerts: { webhook: \"env:ALERTS_WEBHOOK\" }"), "{with:?}");
+}
+
+#[test]
 fn plan_rejects_unknown_stack_settings() {
     let wrong = with_settings(SMALL, "web: { greting: hi }");
     let dir = new_project(&wrong);

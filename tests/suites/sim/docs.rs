@@ -140,7 +140,7 @@ fn reference_pages_are_up_to_date() {
         [("cli", reference::cli()), ("blueprint", reference::blueprint()), ("stack", reference::stack())]
     {
         let path = root().join(format!("docs/reference/{name}.md"));
-        if std::env::var("UPDATE_DOCS").is_ok_and(|value| value == "1") {
+        if std::env::var("CASTRUM_UPDATE_DOCS").is_ok_and(|value| value == "1") {
             fs::write(&path, &page).expect("the page is writable");
         }
         let is_current = read(&path) == page;

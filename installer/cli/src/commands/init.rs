@@ -1,6 +1,7 @@
 //! `castrum init`: writes a blueprint for existing hosts, or a commented example.
 
 mod own_key;
+mod receiver;
 
 use std::path::Path;
 
@@ -16,10 +17,10 @@ use castrum_project::version_notes::{ClusterAge, support_notes};
 use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, print};
-use crate::random::random_key;
 use crate::terminal::Terminal;
 use crate::view::findings::version_lines;
 use own_key::add_own_key;
+use receiver::choose_receiver;
 
 const WINDOW_NOTE: &str = "note: when security updates need it, nodes reboot in turn on Saturdays from 04:00 to 08:00 UTC; \
     `maintenance` sets that window\n";
@@ -51,7 +52,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         text = text.replace(STACK, &PACKAGED_STACK.replace("@version@", version));
     }
 
-    let text = add_own_key(text, provider)?;
+    let text = choose_receiver(add_own_key(text, provider)?, &global.file)?;
     note(WINDOW_NOTE);
     if global.file == Path::new("-") {
         print(&text);
@@ -60,9 +61,6 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     write_blueprint(&global.file, &text)?;
     note(&version_lines(support_notes(&stack, version, ClusterAge::New, jiff::Timestamp::now())));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
-    if text.contains(ops::ALERTS_SECTION) {
-        note(&receiver_help()?);
-    }
     Ok(exit::SUCCESS)
 }
 
@@ -83,7 +81,7 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
             .is_ok()
     };
     let text = Box::pin(ops::blueprint_for_hosts(&name, stack, hosts, &trusts)).await?;
-    let text = add_own_key(text, "ssh")?;
+    let text = choose_receiver(add_own_key(text, "ssh")?, &global.file)?;
     note(WINDOW_NOTE);
 
     if global.file == Path::new("-") {
@@ -91,23 +89,12 @@ async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[S
     } else {
         write_blueprint(&global.file, &text)?;
         note(&format!("created `{}`\n", global.file.display()));
-        note(&receiver_help()?);
     }
 
     let checked = Box::pin(ops::check_new_blueprint(&global.file, &text, &terminal)).await;
     checked.map_err(|error| error.hint("afterwards, check again with `castrum preflight`"))?;
     note("every host meets the requirements; review the blueprint, then run `castrum apply`\n");
     Ok(exit::SUCCESS)
-}
-
-/// Offers a topic that cannot be guessed. It gets no alert unless the user chooses it.
-fn receiver_help() -> Result<String, Error> {
-    Ok(format!(
-        "alerts go to the URL in $ALERTS_WEBHOOK: a webhook of Slack, Mattermost, Discord or Teams, a Telegram bot or an ntfy topic\n\
-         hint: to use the public service ntfy.sh, which needs no account, subscribe to this topic in its app, and keep this line:\n  \
-         export ALERTS_WEBHOOK=https://ntfy.sh/castrum-{}\n",
-        random_key()?
-    ))
 }
 
 /// The name of the directory of `file`, if a cluster can have it.

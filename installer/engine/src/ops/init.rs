@@ -28,7 +28,7 @@ use crate::notifier::Notifier;
 /// The networks in which a container range is placed if its default is in use (RFC 1918 and RFC 6598).
 const SPARE_NETWORKS: [&str; 3] = ["10.192.0.0/10", "172.16.0.0/12", "100.64.0.0/10"];
 
-/// The receiver in every new blueprint for real machines. `apply` needs its URL, so no cluster is silent by mistake.
+/// The receiver in a new blueprint for real machines. The CLI replaces it unless the variable is set.
 pub const ALERTS_SECTION: &str = r#"alerts: { webhook: "env:ALERTS_WEBHOOK" }"#;
 
 /// The window in every new blueprint. It follows the default backup, and ends before the default test restore.

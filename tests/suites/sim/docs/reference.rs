@@ -16,7 +16,8 @@ use super::serde_types::{Definition, Definitions};
 use crate::markdown::{files, read, root};
 
 /// The command that rewrites the pages.
-pub const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p castrum-tests --test sim reference_pages";
+pub const UPDATE_COMMAND: &str =
+    "CASTRUM_UPDATE_DOCS=1 cargo test -p castrum-tests --test sim reference_pages";
 
 /// Joins a title and Markdown blocks into a page.
 fn page(title: &str, blocks: &[String]) -> String {
