@@ -3,19 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::maintenance::MaintenanceWindow;
-use castrum_model::names::{GroupName, NodeName, ResourcePath};
+use castrum_model::names::{GroupName, NodeName, ReleaseName, ResourcePath};
 use castrum_model::resource::UnobservedSite;
 use castrum_planner::desired::DesiredNode;
 use castrum_planner::health::{ClusterHealth, RootCause};
 use castrum_planner::plan::Plan;
-use castrum_planner::record::ClusterState;
+use castrum_planner::record::{ClusterState, Patch, Pins};
 use castrum_planner::software::SoftwarePlan;
 
 use crate::action::Repair;
 use crate::alert::Alert;
 use crate::node::WatchedNode;
 use crate::pass::Memory;
-use crate::patches::PatchSearch;
 
 /// The result of an action, or its error. `None` until `decide` has asked for the action.
 pub type Answer<T> = Option<Result<T, String>>;
@@ -28,6 +27,24 @@ pub enum Reboots {
     Pending,
     /// A node has its turn.
     InProgress,
+}
+
+/// The result of a search for patch releases.
+#[derive(Debug, Default)]
+pub struct PatchSearch {
+    /// In the order of installation.
+    pub found: Vec<FoundPatch>,
+    /// The sources that could not be read, and the releases that were not accepted.
+    pub errors: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub struct FoundPatch {
+    pub patch: Patch,
+    /// The releases that use the image.
+    pub releases: BTreeSet<ReleaseName>,
+    /// The cluster's pins with the patch.
+    pub pins: Pins,
 }
 
 /// Everything that one pass knows.

@@ -10,6 +10,6 @@ pub mod decide;
 pub mod facts;
 pub mod node;
 pub mod pass;
-pub mod patches;
+mod patches;
 pub mod policy;
 pub mod unfinished;

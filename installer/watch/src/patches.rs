@@ -1,36 +1,16 @@
 //! Decides when `watch` installs which patch release.
 
-use std::collections::BTreeSet;
-
 use castrum_model::names::{ReleaseName, Timestamp};
 use castrum_planner::health::NodeHealth;
-use castrum_planner::record::{Patch, PatchFailure, PatchLog, PatchRun, Pins};
+use castrum_planner::record::{PatchFailure, PatchLog, PatchRun};
 use castrum_planner::software::SoftwarePlan;
 
 use crate::action::Action;
 use crate::alert::{Alert, WatchAlert};
-use crate::facts::{Facts, Reboots};
+use crate::facts::{Facts, FoundPatch, Reboots};
 
 /// The pause before a window's next search, and before another attempt at a patch that could not begin.
 const RETRY_MILLIS: u64 = 3_600_000;
-
-/// The result of a search for patch releases.
-#[derive(Debug, Default)]
-pub struct PatchSearch {
-    /// In the order of installation.
-    pub found: Vec<FoundPatch>,
-    /// The sources that could not be read, and the releases that were not accepted.
-    pub errors: BTreeSet<String>,
-}
-
-#[derive(Debug)]
-pub struct FoundPatch {
-    pub patch: Patch,
-    /// The releases that use the image.
-    pub releases: BTreeSet<ReleaseName>,
-    /// The cluster's pins with the patch.
-    pub pins: Pins,
-}
 
 pub(crate) enum NextPatch {
     NotNow,

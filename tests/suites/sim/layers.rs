@@ -15,7 +15,7 @@ const WATCH: Layers = &[
     &["action", "alert", "node"],
     &["autoscaler", "pass", "unfinished"],
     &["facts"],
-    &["policy"],
+    &["patches", "policy"],
     &["decide"],
 ];
 
@@ -27,9 +27,10 @@ const PROJECT: Layers = &[
     &["error"],
     &["files", "problems"],
     &["endpoints", "platform", "providers", "schema_cost", "settings_schema", "site_networks"],
-    &["text_values"],
+    &["catalog_values", "release_conflicts", "text_values"],
     &["add_ons", "host_files", "software_validation", "stack_features", "stack_settings", "values_files"],
     &["checkout", "validation", "variables", "version_notes"],
+    &["pod_network"],
     &["applied_inputs", "context"],
     &["blueprint_edit", "stack_secrets"],
 ];

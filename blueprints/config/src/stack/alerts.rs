@@ -44,6 +44,12 @@ impl Stack {
                 .then(|| Problem::new(&["alerts"], Code::Conflict, message, hint));
         }
 
+        if self.alerts.has_receiver() && self.declared_component(AlertRelay.as_str()).is_none() {
+            let message = "`alerts` needs the component `alert-relay`, which the stack lacks";
+            let hint = "copy it from the built-in stack";
+            return Some(Problem::new(&["alerts"], Code::Conflict, message, hint));
+        }
+
         if self.alerts.email.as_ref().is_some_and(|email| email.user.is_some() && email.password.is_none()) {
             let message = "`alerts.email` has a `user`, but no `password`";
             let hint = "add `password: \"env:NAME\"`, or remove `user`";

@@ -13,8 +13,8 @@ use crate::exit;
 use crate::output::{self, note, opts, print, print_document, print_lines, print_view};
 use crate::terminal::Terminal;
 use crate::view::events::{EventFilter, RunInfo, events_ndjson, events_text, journal_entry, runs_table};
-use crate::view::json::Document;
-use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
+use crate::view::json::{Document, timeline_json};
+use crate::view::timeline::{timeline, timeline_svg, timeline_text};
 
 pub fn list(global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::new(global);

@@ -4,8 +4,9 @@ use castrum_model::names::Timestamp;
 use castrum_planner::plan::{Blocked, Condition, FailureReason, PlanFailure, Subject};
 use castrum_state::text::clean;
 use itertools::Itertools;
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use super::json::SimilarWaits;
 use super::names::ranges;
 use super::style::{Text, Tone, age, shorten};
 
@@ -75,6 +76,20 @@ fn plural_subject(blocked: &Blocked, nodes: &str) -> String {
         Subject::Keys { .. } => format!("keys of {nodes}"),
         _ => format!("nodes {nodes}"),
     }
+}
+
+/// Waits for the same thing, as text for people.
+#[derive(Serialize, JsonSchema)]
+pub struct SimilarWaits {
+    pub subject: String,
+    pub waits_for: String,
+    pub since: Timestamp,
+    pub last_seen: String,
+    pub count: usize,
+    pub stalled: bool,
+    /// The subject with its verb, such as `change of masters-1 waits` or `nodes agents-1, agents-2 wait`.
+    #[serde(skip)]
+    pub subject_and_verb: String,
 }
 
 impl SimilarWaits {

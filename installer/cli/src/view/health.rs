@@ -20,7 +20,7 @@ use serde::Serialize;
 
 use super::names::{natural, ranges};
 use super::style::{Text, Tone, age, comma_list};
-use super::{ClusterView, json};
+use super::ClusterView;
 
 /// How many problems of one layer a terminal shows.
 const MAX_PROBLEMS: usize = 5;
@@ -101,7 +101,7 @@ impl<'a> NodeSummary<'a> {
     }
 
     /// Returns the cordon or drain state as JSON.
-    pub(crate) fn availability_json(&self) -> json::NodeAvailability<'a> {
+    pub(crate) fn availability_json(&self) -> NodeAvailability<'a> {
         let reported = self.status.and_then(|status| status.availability.as_ref());
         let want = self.pinned.map_or(Availability::Active, |pinned| pinned.desired);
         let reached =
@@ -110,7 +110,7 @@ impl<'a> NodeSummary<'a> {
         let runs_workloads = self.desired.role != Role::Master || self.desired.schedulable;
         let known = runs_workloads && (self.status.is_some() || self.pinned.is_some());
         let state = known.then(|| self.availability_text().unwrap_or_else(|| want.to_string()));
-        json::NodeAvailability {
+        NodeAvailability {
             desired: want,
             reached,
             state,
@@ -242,6 +242,19 @@ pub(crate) fn health_section(text: &mut Text, report: &HealthReport<'_>) {
             text.line(&format!("    and {} more", subjects.len()));
         }
     }
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct NodeAvailability<'a> {
+    pub desired: Availability,
+    pub reached: bool,
+    /// Null if the node runs no workloads, or has never reported.
+    pub state: Option<String>,
+    /// The number of workloads that are left.
+    pub workload: Option<u32>,
+    pub note: Option<&'a String>,
+    pub since: Option<Timestamp>,
+    pub reason: Option<&'a String>,
 }
 
 /// Returns the tone of a phase, or `in_progress` if the component is neither healthy nor failing.

@@ -163,6 +163,10 @@ impl Document<'_> {
     }
 }
 
+pub fn timeline_json(timeline: &Timeline) -> Value {
+    Document::Timeline(timeline).to_value()
+}
+
 #[cfg(test)]
 mod tests {
     use castrum_planner::event::Event;

@@ -17,9 +17,7 @@ use castrum_planner::plan::StepId;
 use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::Value;
 
-use super::json::Document;
 use super::names::natural;
 use super::style::Tone;
 
@@ -220,8 +218,4 @@ pub fn timeline(events: &[Event], stack: Option<&Stack>) -> Option<Timeline> {
     let mut timeline = spans::read(events)?;
     timeline.critical = critical_path::chain(&timeline, stack);
     Some(timeline)
-}
-
-pub fn timeline_json(timeline: &Timeline) -> Value {
-    Document::Timeline(timeline).to_value()
 }

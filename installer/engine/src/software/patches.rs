@@ -9,7 +9,7 @@ use castrum_project::context::Context;
 use castrum_project::error::Error;
 use castrum_project::pin::Fetcher;
 use castrum_state::events::Events;
-use castrum_watch::patches::{FoundPatch, PatchSearch};
+use castrum_watch::facts::{FoundPatch, PatchSearch};
 
 use super::Software;
 use super::images::ImageBuilder;

@@ -60,6 +60,8 @@ impl Project {
         let thread = std::thread::current();
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--include-ignored", "--nocapture", "--exact", thread.name().expect("a test's name")]);
+        // The stack of a main thread, on which `castrum` runs its operations.
+        command.env("RUST_MIN_STACK", (8 << 20).to_string());
         let output = command.env(DIRECTORY_VARIABLE, dir.path()).env("XDG_CONFIG_HOME", dir.path()).output();
         let output = output.expect("the test starts");
 

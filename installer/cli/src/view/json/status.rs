@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_engine::ops::{BackupHealth, Diagnosis, SiteFailure};
-use castrum_model::availability::Availability;
 use castrum_model::boot_log::BootDiagnosis;
 use castrum_model::names::{
     ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourcePath, Role, SiteName, Timestamp,
@@ -19,27 +18,14 @@ use castrum_software::kubernetes::overview::Overview;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::view::health::ComponentCounts;
+use crate::view::blocked::SimilarWaits;
+use crate::view::health::{ComponentCounts, NodeAvailability};
 use crate::view::logs::Log;
 
 #[derive(Serialize, JsonSchema)]
 pub struct Cluster<'a> {
     pub id: &'a ClusterId,
     pub name: &'a ClusterName,
-}
-
-/// Waits for the same thing, as text for people.
-#[derive(Serialize, JsonSchema)]
-pub struct SimilarWaits {
-    pub subject: String,
-    pub waits_for: String,
-    pub since: Timestamp,
-    pub last_seen: String,
-    pub count: usize,
-    pub stalled: bool,
-    /// The subject with its verb, such as `change of masters-1 waits` or `nodes agents-1, agents-2 wait`.
-    #[serde(skip)]
-    pub subject_and_verb: String,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -123,19 +109,6 @@ pub struct Component<'a> {
     pub wave: u32,
     pub version: Option<String>,
     pub nodes: ComponentCounts,
-}
-
-#[derive(Serialize, JsonSchema)]
-pub struct NodeAvailability<'a> {
-    pub desired: Availability,
-    pub reached: bool,
-    /// Null if the node runs no workloads, or has never reported.
-    pub state: Option<String>,
-    /// The number of workloads that are left.
-    pub workload: Option<u32>,
-    pub note: Option<&'a String>,
-    pub since: Option<Timestamp>,
-    pub reason: Option<&'a String>,
 }
 
 #[derive(Serialize, JsonSchema)]

@@ -12,7 +12,8 @@ use insta::assert_snapshot;
 
 use super::fixtures::{T, component, node, opts, small};
 use crate::view::style::json_text;
-use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
+use crate::view::json::timeline_json;
+use crate::view::timeline::{timeline, timeline_svg, timeline_text};
 
 pub(super) fn at(ms: u64, kind: EventKind) -> Event {
     Event { format_version: EVENT_FORMAT, at: Timestamp(T + ms), run: "r1".to_owned(), kind }
