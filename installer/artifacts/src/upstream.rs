@@ -110,7 +110,7 @@ impl UpstreamSource {
 pub enum MirrorTrust {
     /// A person runs the command, and relies on the mirror's checksums.
     Full,
-    /// Nobody reviews the result.
+    /// No operator reviews the result.
     SignedOnly,
 }
 

@@ -17,7 +17,7 @@ const MARKERS: [&str; 2] = ["checksum", "hash"];
 /// The length of an MD5 digest.
 const MIN_DIGITS: usize = 32;
 
-/// Whether the checksums of `release` may cover a secret that a person has chosen. Nobody can guess a generated password,
+/// Whether the checksums of `release` may cover a secret that a person has chosen. A generated password cannot be guessed,
 /// and manifests have only the annotations that their author wrote.
 pub fn needs_key(release: &Release, chart: &Chart) -> bool {
     if matches!(release.source, ReleaseSource::Manifests(_)) {

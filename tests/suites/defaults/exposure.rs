@@ -78,7 +78,7 @@ fn only_admitted_pods_bypass_the_ingress(world: &TestCluster) {
     }
 }
 
-/// Whoever may view the pod knows the chart and all its values except the secrets.
+/// A user who may view the pod knows the chart and all its values except the secrets.
 fn right_guess_gives_another_checksum(world: &TestCluster) {
     let template = "--output=jsonpath={.spec.template.metadata.annotations.checksum/config}";
     let checksum = world.kubectl(&["get", "deployment/vault", "--namespace=vault", template]);

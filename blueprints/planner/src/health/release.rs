@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lack_of_pods_fails_a_run_that_has_not_touched_the_release() {
+    fn only_missing_pods_fail_a_run_that_has_not_touched_the_release() {
         let pods = WorkloadFault::default();
         let route =
             WorkloadFault { qualified_kind: Some("ingress.networking.k8s.io".into()), ..pods.clone() };

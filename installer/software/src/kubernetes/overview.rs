@@ -105,7 +105,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// An object with its verdict. [`Self::workloads`] explains a lack of pods in more detail.
+    /// An object with its verdict. [`Self::workloads`] explains missing pods in more detail.
     fn object(&self, id: ObjectId, summary: &str) -> ObjectHealth {
         let verdict = self.verdicts.get(&id).filter(|verdict| verdict.topic != Topic::Pods);
         let message = |is_pending: bool| {

@@ -86,7 +86,7 @@ fn rollback_restores_only_its_target_and_is_remembered_until_a_later_patch_succe
 }
 
 #[test]
-fn patches_of_one_window_are_one_upgrade_that_a_person_can_undo_for_good() {
+fn patches_of_one_window_are_one_upgrade_that_a_person_can_undo_permanently() {
     let [stack, component, image] = targets();
     let mut cluster = record("1");
     begin(&mut cluster, component, "2", 0);
