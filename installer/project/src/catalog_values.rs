@@ -65,6 +65,7 @@ pub(crate) fn check(values: &Value) -> Vec<Problem> {
     problems.extend(check_time_zone(values));
     problems.extend(check_metadata(values));
     problems.extend(check_mounts(values));
+    problems.extend(check_characters(values));
     check_resources(values, &[], &mut problems);
     problems
 }
@@ -148,6 +149,20 @@ fn check_mounts(values: &Value) -> Vec<Problem> {
         problems.push(bad_value(&["files"], message, "put large files into the image"));
     }
     problems
+}
+
+/// Helm sends objects as JSON, which has these characters unescaped, and the API server parses that as YAML. It refuses most
+/// of them, and turns U+0085 into a space.
+fn check_characters(values: &Value) -> impl Iterator<Item = Problem> {
+    let is_lost = |character: &char| matches!(character, '\u{7f}'..='\u{9f}' | '\u{fffe}' | '\u{ffff}');
+    ["command", "args", "env", "files"].into_iter().filter_map(move |key| {
+        let character = values[key].to_string().chars().find(is_lost)?;
+        let message = format!(
+            "`{key}` has the character U+{:04X}, which Helm cannot send to Kubernetes",
+            u32::from(character)
+        );
+        Some(bad_value(&[key], message, "remove it, or pass the text in `secrets`"))
+    })
 }
 
 /// Checks each map below `value` that has a container's resources, such as `resources` or `workerResources`.

@@ -30,7 +30,7 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::read_blueprint;
 use crate::host_files::{read_host_files, text_inside};
 use crate::platform::PlatformSpec;
-use crate::problems::{invalid_reference, refuse_problems};
+use crate::problems::{all_findings, invalid_reference, refuse_problems};
 use crate::site_networks::{check_node_ranges, complete_node_ranges};
 use crate::values_files::merge_values_files;
 use crate::variables::{composed_document, refuse_omitted_variables};
@@ -183,11 +183,8 @@ impl Context {
 
         let shown: Vec<_> =
             problems.iter().filter(|problem| !validation::is_unchecked_site(problem)).cloned().collect();
-        let warnings = checked.warnings.render() + &document.findings_with(&shown).render();
-        let mut findings = document.findings_with(&problems);
-        findings.list.extend(checked.warnings.list);
-        findings.hide_secrets();
-        findings.list.sort_by_key(|finding| (finding.file.clone(), finding.line, finding.column));
+        let warnings = all_findings(&document, &shown, &checked.warnings).render();
+        let findings = all_findings(&document, &problems, &checked.warnings);
         if problems.iter().any(|problem| !problem.code.is_warning()) {
             return Err(Error::invalid(findings));
         }

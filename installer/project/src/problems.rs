@@ -1,6 +1,6 @@
 //! Places validation problems in the blueprint.
 
-use castrum_config::document::{Code, Document, Problem};
+use castrum_config::document::{Code, Document, Findings, Problem};
 
 use crate::error::Error;
 
@@ -16,6 +16,20 @@ pub(crate) fn below(parent: &[&str], mut problems: Vec<Problem>) -> Vec<Problem>
 pub fn invalid_reference(document: &Document, keys: &[&str], message: String, hint: Option<String>) -> Error {
     let keys = keys.iter().map(ToString::to_string).collect();
     Error::invalid(document.findings_with(&[Problem { keys, code: Code::UnknownReference, message, hint }]))
+}
+
+/// The findings for `problems` and the `earlier` ones of the same document, each once and in the order of the file.
+pub(crate) fn all_findings(document: &Document, problems: &[Problem], earlier: &Findings) -> Findings {
+    let mut findings = document.findings_with(problems);
+    for finding in &earlier.list {
+        if !findings.list.contains(finding) {
+            findings.list.push(finding.clone());
+        }
+    }
+
+    findings.hide_secrets();
+    findings.list.sort_by_key(|finding| (finding.file.clone(), finding.line, finding.column));
+    findings
 }
 
 /// Fails with the source position of each problem, if there are any.

@@ -93,8 +93,7 @@ fn read_all(
                 texts.insert(file.clone(), text);
             }
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
-                let hint =
-                    "all values files share this limit; remove the values that equal the chart's defaults";
+                let hint = "remove the values that equal the chart's defaults; all values files share the limit on size";
                 problems.push(unusable(name.as_str(), file, &error.to_string(), hint));
                 break;
             }

@@ -28,9 +28,10 @@ const QUOTED: [&str; 5] = ["", "pa$$word", "DO $$ BEGIN END $$", "$(date +%s) $(
 #[rustfmt::skip]
 const PIECES: &[&str] = &[
     "$", "$", "$$", "$(", "(", ")", "a", "1", " ", "\t", "\n", "\r", "\n---\n", "\"", "'", "\\", "\\u0085", "#", ": ", "- ",
-    ",", "{{", "}}", "%s", "<no value>", "\u{1b}", "\u{7f}", "\u{85}", "\u{a0}", "\u{e9}", "\u{2028}", "\u{feff}", "\u{ffff}",
-    "\u{1f600}",
+    ",", "{{", "}}", "%s", "<no value>", "\u{1b}", "\u{a0}", "\u{e9}", "\u{2028}", "\u{feff}", "\u{1f600}",
 ];
+/// `validate` refuses these characters in values.
+const ONLY_IN_SECRETS: &str = "\u{7f}\u{85}\u{ffff}";
 const RENDERED_SAMPLES: usize = 200;
 /// Each file is a mount, so the pod that runs gets only the first samples.
 const RUN_SAMPLES: usize = 50;
@@ -60,9 +61,9 @@ impl Sample {
     /// A secret with the text, which has several lines if the text has a line break.
     fn secret(&self) -> String {
         if self.text.contains(['\r', '\n']) {
-            format!("first\n{}\nlast\n", self.text)
+            format!("first\n{}\n{ONLY_IN_SECRETS}\n", self.text)
         } else {
-            format!("only {}", self.text)
+            format!("{ONLY_IN_SECRETS} {}", self.text)
         }
     }
 }

@@ -48,6 +48,7 @@ const SCENARIOS: &[Scenario] = &[
         await_log_line(world, &["--namespace", "default", "--pod", "pushed"], PUSHED_LINE);
     })
     .needs(&["pushed image"]),
+    scenario("no drift", &no_object_of_the_stack_is_written_again),
     scenario("software", &app_serves_rows_that_jobs_wrote),
     scenario("blocked drain", &drain_names_the_blocking_budget).needs(&["deploy app"]),
     teardown("destroy", &TestCluster::destroy_ok),
@@ -191,6 +192,12 @@ fn secret_is_encrypted_and_audited(world: &TestCluster) {
     for value in [SECRET_VALUE, &BASE64.encode(SECRET_VALUE)] {
         assert!(!log.contains(value), "the audit log contains the value of the Secret");
     }
+}
+
+fn no_object_of_the_stack_is_written_again(world: &TestCluster) {
+    let log =
+        world.exec("masters-1", "journalctl --unit='castrum-*' --output=cat --grep='INFO (Apply|Revert) '");
+    assert!(log.contains("Apply ") && !log.contains("Revert "), "{log}");
 }
 
 fn all_prometheus_targets_are_up(world: &TestCluster) {

@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 use crate::view::ClusterView;
 use crate::view::causes::cause_rows;
 use crate::view::events::{RunInfo, sentence};
+use crate::view::json::timeline_json;
 use crate::view::progress::status_lines;
 use crate::view::software::release_status;
 use crate::view::status::{node_json, status_json};
-use crate::view::json::timeline_json;
-use crate::view::timeline::{timeline};
+use crate::view::timeline::timeline;
 
 /// How much of the journal a page shows. Lanes on the critical path are always shown.
 const MAX_RUNS: usize = 30;

@@ -18,9 +18,9 @@ use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::ClusterView;
 use super::names::{natural, ranges};
 use super::style::{Text, Tone, age, comma_list};
-use super::ClusterView;
 
 /// How many problems of one layer a terminal shows.
 const MAX_PROBLEMS: usize = 5;

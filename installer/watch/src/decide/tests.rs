@@ -8,8 +8,8 @@ use castrum_planner::record::{
 };
 
 use super::*;
-use crate::node::tests::cluster;
 use crate::facts::{FoundPatch, PatchSearch, Reboots};
+use crate::node::tests::cluster;
 
 /// A change to the facts, the expected action, and the names of the expected alerts.
 type Case = (fn(&mut Facts), Option<Action>, &'static [&'static str]);

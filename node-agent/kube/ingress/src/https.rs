@@ -1,4 +1,4 @@
-//! Gives hosts a certificate by ACME (RFC 8555), and then redirects them to HTTPS.
+//! Gives hosts a certificate by ACME (RFC 8555), and redirects them to HTTPS.
 //!
 //! One gateway runs the [`orders`] that the [`schedule`] allows. Every gateway derives the [`routes`] for Traefik from the
 //! stored results, and answers the pending challenge. See `docs/design/network.md`.

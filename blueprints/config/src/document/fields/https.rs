@@ -7,7 +7,7 @@ pub(super) const HTTPS_FIELD: Field = Field {
     key: "https",
     shape: Shape::Record(&HTTPS),
     presence: Presence::Optional("only hosts with a TLS Secret have a certificate"),
-    description: "Gives each Ingress host a certificate by ACME, and then redirects it to HTTPS. This accepts the CA's terms.",
+    description: "Gives each Ingress host a certificate by ACME, and redirects it to HTTPS. This accepts the CA's terms.",
     example: "{ email: ops@example.org }",
 };
 

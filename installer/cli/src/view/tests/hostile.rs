@@ -16,11 +16,11 @@ use crate::view::events::{EventFilter, events_ndjson, events_text};
 use crate::view::explain_wait::{WaitQuery, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
+use crate::view::json::timeline_json;
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 use crate::view::style::{json_text, yaml};
-use crate::view::json::timeline_json;
 use crate::view::timeline::{timeline, timeline_svg, timeline_text};
 
 /// Sets the window title and clears the screen. Also contains C1 controls, a carriage return, a bidi

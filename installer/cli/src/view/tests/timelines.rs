@@ -11,8 +11,8 @@ use castrum_planner::software::ReleaseAction;
 use insta::assert_snapshot;
 
 use super::fixtures::{T, component, node, opts, small};
-use crate::view::style::json_text;
 use crate::view::json::timeline_json;
+use crate::view::style::json_text;
 use crate::view::timeline::{timeline, timeline_svg, timeline_text};
 
 pub(super) fn at(ms: u64, kind: EventKind) -> Event {
