@@ -465,8 +465,11 @@ backup: { to: s3://safe, keep: { last: 9 } }
         let mut changed = blueprint(&base.replacen(from, to, 1));
         assert_ne!(changed, blueprint(base), "{path}");
 
-        // `watch` acts on a stored copy. Only the loading of add-ons reads this flag.
-        changed.software.values_mut().for_each(|release| release.has_own_namespace = false);
+        // `watch` acts on a stored copy. Only the loading of a blueprint reads these fields.
+        for release in changed.software.values_mut() {
+            release.has_own_namespace = false;
+            release.spellings = crate::spelling::Spellings::default();
+        }
         let stored = serde_json::to_string(&changed).expect("JSON");
         assert_eq!(serde_json::from_str(&stored).ok(), Some(changed), "{path}");
     }

@@ -52,14 +52,19 @@ impl<'a> UpgradeOrder<'a> {
                 nodes: NodeList::new(behind.iter().copied()),
             };
 
-            let versions: Vec<_> = masters()
-                .filter_map(|(_, state)| ComponentVersion::of(state.manifest()?.component(component)?))
-                .collect();
+            let published =
+                |state: &NodeState<'_>| ComponentVersion::of(state.manifest()?.component(component)?);
+            let versions: Vec<_> = masters().filter_map(|(_, state)| published(state)).collect();
+            // A master refuses a version that it has rolled back, so a hold at that version would never end.
+            let mut accepted = masters().filter(|(name, state)| {
+                let rollback = nodes::active_rollback(desired, name, state);
+                rollback.is_none_or(|rollback| !rollback.components.contains_key(component))
+            });
             let runs_unknown_version = |state: &NodeState<'_>| {
                 state.manifest().is_none() && nodes::component_status(state.heartbeat, component).is_some()
             };
 
-            if let Some(deployed) = versions.first().cloned() {
+            if let Some(deployed) = accepted.find_map(|(_, state)| published(state)) {
                 let is_upgrade = |pinned| !versions.contains(&pinned) && !deployed.is_undone_by(&pinned);
                 if desired.renderer.pinned_version(component, desired.architecture).is_some_and(is_upgrade) {
                     holds.push(Hold { component, deployed, waits_for, behind });

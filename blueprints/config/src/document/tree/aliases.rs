@@ -184,8 +184,9 @@ groups:
 
     #[test]
     fn own_keys_override_merged_ones_and_earlier_maps_override_later_ones() {
-        let text = "a: &a {p: 1, q: 1}\nb: &b {<<: {s: 2}, q: 2, r: 2}\nc: {p: 3, <<: [*a, *b], '<<': 3}";
-        assert_eq!(data(text)["c"], json!({ "p": 3, "q": 1, "r": 2, "s": 2, "<<": 3 }));
+        let text = "a: &a {p: 1, q: 1}\nb: &b {<<: {s: 2}, q: 2, r: 2}\nc: {p: 3, <<: [*a, *b]}";
+        assert_eq!(data(text)["c"], json!({ "p": 3, "q": 1, "r": 2, "s": 2 }));
+        assert_eq!(data("'<<': 3"), json!({ "<<": 3 }));
     }
 
     #[test]
