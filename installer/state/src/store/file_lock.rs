@@ -11,7 +11,14 @@ use super::ProjectError;
 /// The lock that a command holds while it changes the cluster. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct CommandLock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for CommandLock {
+    /// Closing is not enough: a child process that another thread is starting shares the file until its `exec`.
+    fn drop(&mut self) {
+        let _ = self.file.unlock();
+    }
 }
 
 /// The command that holds a lock or lease.
@@ -45,16 +52,18 @@ impl CommandLock {
         }
         let text = serde_json::to_vec(holder).unwrap_or_default();
         file.set_len(0).and_then(|()| file.write_all(&text)).map_err(write)?;
-        Ok(Self { _file: file })
+        Ok(Self { file })
     }
 
     /// Whether the run `run` holds the lock in `work_dir`.
     pub fn is_held_by(work_dir: &Path, run: &str) -> bool {
         let path = work_dir.join("guard");
         // The file still names a holder after its process exits, so check the lock too.
-        read_holder(&path).is_some_and(|holder| holder.run == run)
-            && File::open(&path)
-                .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+        let is_locked = |file: File| {
+            let probe = Self { file };
+            matches!(probe.file.try_lock_shared(), Err(TryLockError::WouldBlock))
+        };
+        read_holder(&path).is_some_and(|holder| holder.run == run) && File::open(&path).is_ok_and(is_locked)
     }
 }
 
