@@ -12,7 +12,7 @@ use castrum_config::value_path::merge;
 use castrum_input::YamlBudget;
 use castrum_input::limits::VALUES;
 use castrum_model::diagnostic::quote;
-use castrum_software::chart::{Chart, documents, parse_document};
+use castrum_software::chart::{Chart, documents, duplicate_key, parse_document};
 use castrum_software::manifests;
 use castrum_software::sops::{self, Mac, Plaintexts};
 use serde_json::{Map, Value};
@@ -127,6 +127,13 @@ fn read_text(path: &Path, budget: &mut YamlBudget) -> io::Result<String> {
 }
 
 fn parse(text: &str) -> Result<ValuesFile, String> {
+    if let Some(key) = documents(text).find_map(duplicate_key) {
+        return Err(format!(
+            "a map has the key {} twice, so its first value would be lost; merge the two",
+            quote(&key)
+        ));
+    }
+
     // As in Helm, a later document overrides an earlier one.
     let mut values = Map::new();
     let mut spellings = Map::new();

@@ -286,6 +286,20 @@ fn parse_within<T: DeserializeOwned>(
     document: &str,
     budget: Option<serde_saphyr::Budget>,
 ) -> Result<T, String> {
+    serde_saphyr::from_str_with_options(document, yaml_options(budget)).map_err(|error| error.to_string())
+}
+
+/// A key that a map of `document` has twice. [`parse_document`] would drop its first value.
+pub fn duplicate_key(document: &str) -> Option<String> {
+    let mut options = yaml_options(None);
+    options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::Error;
+    match serde_saphyr::from_str_with_options::<Value>(document, options) {
+        Err(serde_saphyr::Error::DuplicateMappingKey { key, .. }) => key,
+        _ => None,
+    }
+}
+
+fn yaml_options(budget: Option<serde_saphyr::Budget>) -> serde_saphyr::Options {
     let mut options = serde_saphyr::Options::default();
     // Kubernetes and Helm read YAML 1.1, in which a file mode such as 0555 is octal.
     options.legacy_octal_numbers = true;
@@ -293,7 +307,7 @@ fn parse_within<T: DeserializeOwned>(
     options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
     // A snippet could show a secret.
     options.with_snippet = false;
-    serde_saphyr::from_str_with_options(document, options).map_err(|error| error.to_string())
+    options
 }
 
 /// The `kind` of a Kubernetes object.

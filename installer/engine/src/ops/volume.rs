@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::kubernetes_syntax::is_object_name;
 use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use castrum_kube_api::requests::StorageQuery;
+use castrum_model::diagnostic::quote;
 use castrum_model::names::NodeName;
 use castrum_model::volumes::{ClaimName, LocalVolume, StorageReport, TrashedVolume, VolumeGroup};
 use castrum_planner::volume_moves::{PlannedMove, choose_target};
@@ -187,6 +189,11 @@ pub async fn undelete_volume(
     name: &str,
     new_name: Option<&str>,
 ) -> Result<(), Error> {
+    if let Some(invalid) = new_name.filter(|name| !is_object_name(name)) {
+        let message = format!("{} cannot be the name of a claim", quote(invalid));
+        return Err(Error::usage(message).hint("use a-z, 0-9, `-` and `.`, without a namespace"));
+    }
+
     let _operation = Operation::begin(context, frontend, "volume undelete")?;
     let storage = inspect_volumes(context, &StorageQuery::default()).await?;
     let (node, trashed, mut claim) = find_trashed(&storage, name)?;

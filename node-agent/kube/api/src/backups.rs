@@ -79,12 +79,14 @@ pub enum JobStore {
     Attached,
 }
 
+// No field may be null: before Kubernetes 1.34, a spec with a null fails `self == oldSelf`, so its job could not be updated.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all_fields = "camelCase")]
 pub enum JobTask {
     /// Backs up these claims and those that share pods with them. `None` selects all claims and the images.
     Create {
         #[schemars(with = "Option<Vec<ClaimSchema>>")]
+        #[serde(skip_serializing_if = "Option::is_none")]
         claims: Option<Vec<ClaimName>>,
         reason: BackupReason,
     },
@@ -96,6 +98,7 @@ pub enum JobTask {
         save_first: bool,
         /// The other cluster that has taken the backups.
         #[schemars(pattern("^[0-9a-f]{12}$"))]
+        #[serde(skip_serializing_if = "Option::is_none")]
         from_cluster: Option<ClusterId>,
     },
     /// Deletes these backups, and frees their space.
@@ -282,4 +285,21 @@ pub enum ProblemKind {
     VerificationFailed,
     NotVerified,
     RestoreUnfinished,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_has_no_null() {
+        for task in [
+            JobTask::Create { claims: None, reason: BackupReason::Request },
+            JobTask::Restore { items: Vec::new(), save_first: true, from_cluster: None },
+        ] {
+            let text = serde_json::to_string(&task).unwrap();
+            assert!(!text.contains("null"), "{text}");
+            assert_eq!(serde_json::from_str::<JobTask>(&text).unwrap(), task);
+        }
+    }
 }
